@@ -49,6 +49,29 @@ tests:
       - { alertname: OutriggerRequestsFail, eval_time: 14m, exp_alerts: [] }
       - { alertname: OutriggerRequestsFail, eval_time: 15m, exp_alerts: [] }
 
+  - name: a service needs instances if its requests keep waiting longer than they work
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_queue_wait_seconds_sum{instance="web-1",service="render"}', values: 0+300x20 }
+      - { series: 'outrigger_http_request_duration_seconds_sum{instance="web-1",service="render"}', values: 0+420x20 }
+      - { series: 'outrigger_queue_wait_seconds_sum{instance="render-1",service="render"}', values: 0+60x20 }
+      - { series: 'outrigger_http_request_duration_seconds_sum{instance="render-1",service="render"}', values: 0+180x20 }
+      - { series: 'outrigger_queue_wait_seconds_sum{instance="web-1",service="busy"}', values: 0+300x20 }
+      - { series: 'outrigger_http_request_duration_seconds_sum{instance="web-1",service="busy"}', values: 0+900x20 }
+      - { series: 'outrigger_queue_wait_seconds_sum{instance="web-1",service="rare"}', values: 0+10x20 }
+      - { series: 'outrigger_http_request_duration_seconds_sum{instance="web-1",service="rare"}', values: 0+11x20 }
+      - { series: 'outrigger_queue_wait_seconds_sum{instance="web-1",service="burst"}', values: 0x9 9000x10 }
+      - { series: 'outrigger_http_request_duration_seconds_sum{instance="web-1",service="burst"}', values: 0x9 9100x10 }
+    alert_rule_test:
+      - { alertname: OutriggerInstancesNeeded, eval_time: 9m, exp_alerts: [] }
+      - alertname: OutriggerInstancesNeeded
+        eval_time: 14m
+        exp_alerts:
+          - exp_labels: { severity: warning, service: render }
+            exp_annotations:
+              summary: "render needs more instances: on average, 6 requests wait for it"
+              runbook: docs/reference/troubleshooting.md#outriggerinstancesneeded
+
   - name: gRPC calls fail
     interval: 1m
     input_series:

@@ -62,6 +62,22 @@ groups:
           summary: "A tenth of the requests from {{ $labels.source }} to {{ $labels.service }} wait more than 2.5 s"
           runbook: docs/reference/troubleshooting.md#outriggerrequestsslow
 
+      # Seconds of waiting per second are the mean length of a queue. A short one is normal for busy instances, so requests must
+      # spend most of their time in it. Each is counted by one sidecar, at its caller or at its instance.
+      - alert: OutriggerInstancesNeeded
+        expr: |
+          sum by (service) (rate(outrigger_queue_wait_seconds_sum[5m])) >= 1
+          unless on (service)
+            2 * sum by (service) (rate(outrigger_queue_wait_seconds_sum[5m]))
+            <= sum by (service) (
+              rate(outrigger_http_request_duration_seconds_sum[5m]) and on (instance, service) outrigger_queue_wait_seconds_sum
+            )
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.service }} needs more instances: on average, {{ $value | humanize }} requests wait for it"
+          runbook: docs/reference/troubleshooting.md#outriggerinstancesneeded
+
       # Decisions include TCP connections. Tokens and ext_authz are about end users, who are denied every day.
       - alert: OutriggerRequestsDenied
         expr: |

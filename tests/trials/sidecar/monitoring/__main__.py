@@ -30,6 +30,10 @@ from sidecar.monitoring.files import RULES, Query, choices_of_services, dashboar
 NO_DATA = {
     "TCP connections": "the demo has only HTTP",
     "outrigger_peer_connections_total": "the demo has only HTTP",
+    "Waiting requests": "this scenario of the demo has no limit",
+    "Wait in the queue, p90": "this scenario of the demo has no limit",
+    "Slots in use": "this scenario of the demo has no limit",
+    "outrigger_queue_wait_seconds_sum": "this scenario of the demo has no limit",
     "outrigger_ca_copy_behind_seconds": "the demo's certificates are files",
     "outrigger_ca_superseded": "the demo's certificates are files",
 }
