@@ -1,5 +1,6 @@
 """The plain proxy: the README's section "Balance three backends" and the guide "Balance requests" as they are printed, and
-the README's file under load before three nginx servers that it knows by name. Arguments select the cases. Needs root."""
+the README's file under load before three nginx servers that it knows by name. Also the guide "Share one queue", with gunicorn.
+Arguments select the cases. Needs root."""
 
 import re
 import shlex
@@ -73,6 +74,11 @@ def guide(terminal: Terminal, _: Machine) -> None:
     follow(terminal, blocks((ROOT / "docs/guides/traffic/balance.md").read_text(encoding="utf-8")))
 
 
+def queue_guide(terminal: Terminal, machine: Machine) -> None:
+    install("gunicorn", machine)
+    follow(terminal, blocks((ROOT / "docs/guides/traffic/queue.md").read_text(encoding="utf-8")))
+
+
 def nginx_by_name(terminal: Terminal, machine: Machine) -> None:
     def name_hosts(**addresses: str) -> None:
         (machine.etc / "hosts").write_text("".join(f"{address} {name}\n" for name, address in addresses.items()))
@@ -116,7 +122,8 @@ def nginx_by_name(terminal: Terminal, machine: Machine) -> None:
     until_shares(app1=72, app2=9, app3=9)
 
 
-CASES = {case.__name__: case for case in (readme, guide, nginx_by_name)}
+CASES = {case.__name__: case for case in (readme, guide, queue_guide, nginx_by_name)}
+PROGRAMS = {"queue_guide": "gunicorn", "nginx_by_name": "nginx"}
 
 
 def main() -> None:
@@ -125,7 +132,7 @@ def main() -> None:
     need_tools("curl", "unshare", "wrk")
     for name in sys.argv[1:] or CASES:
         print(f"--- {name}", flush=True)
-        if name == "nginx_by_name" and (unmet := missing_tools("nginx")):
+        if name in PROGRAMS and (unmet := missing_tools(PROGRAMS[name])):
             not_tried(*unmet)
             continue
         with Trial(hosts=1) as trial:
