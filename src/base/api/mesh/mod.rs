@@ -9,5 +9,5 @@ pub use self::{
     status::{
         Cause, Consequence, Effect, InstanceStatus, MemberStatus, MeshStatus, ServiceStatus, Unanswered,
     },
-    traffic::{Traffic, TrafficRow},
+    traffic::{ServiceQueue, Traffic, TrafficRow},
 };

@@ -111,8 +111,10 @@ pub struct RequestHop {
     pub mtls: bool,
     /// Time from its first byte to its end.
     pub duration_ms: f64,
-    /// The part of `duration_ms` until the last attempt was sent: checks, connecting, earlier attempts.
+    /// The part of `duration_ms` until the last attempt was sent: checks, the queue, connecting, earlier attempts.
     pub send_ms: f64,
+    /// The part of `send_ms` in which it waited at this sidecar for a slot or a first instance.
+    pub queue_ms: f64,
     /// The part of `duration_ms` spent waiting for the response headers.
     pub wait_ms: f64,
     /// The part of `duration_ms` after the response headers.

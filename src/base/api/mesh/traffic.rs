@@ -14,12 +14,25 @@ pub struct Traffic {
     pub window_seconds: f64,
     /// Sorted by caller, service, route and instance.
     pub items: Vec<TrafficRow>,
+    /// The services for which requests or TCP connections are waiting now, sorted by name.
+    pub queues: Vec<ServiceQueue>,
     /// The members that did not answer.
     pub unanswered: Vec<Unanswered>,
 }
 
 impl Document for Traffic {
     const KIND: Option<&'static str> = Some("Traffic");
+}
+
+/// What waits for a slot or a first instance of one service, at its callers and its instances together.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct ServiceQueue {
+    /// The service.
+    pub service: String,
+    /// Requests and TCP connections. With the parameter `from`, only those that wait at that caller.
+    pub waiting: u64,
 }
 
 /// The requests from one caller to one service, or its TCP connections to one port.
@@ -47,6 +60,10 @@ pub struct TrafficRow {
     pub p50_ms: Option<f64>,
     /// Its 99th percentile.
     pub p99_ms: Option<f64>,
+    /// Mean time that the requests waited for a slot or a first instance, at the caller or at the instance. Null if none did.
+    pub mean_queue_ms: Option<f64>,
+    /// Mean time to the response headers without that wait; null for TCP, and if only sidecars of release 0.5 count them.
+    pub mean_work_ms: Option<f64>,
     /// The most frequent reason of failure.
     pub reason: Option<String>,
     /// Whether all requests that reached the service used mutual TLS.

@@ -251,11 +251,16 @@ catalogue! {
     }
     "Services that the application calls" {
         /// A service has no endpoints: its DNS name does not resolve, or no member provides it. [A
-        /// name](mesh.md#call-a-service-by-its-name) that no shared rule or rate limit mentions counts from the third call.
+        /// name](mesh.md#call-a-service-by-its-name) that no shared rule or rate limit mentions counts from the third call. With
+        /// `wait_for_instance`, having none is no problem until a request waits.
         ServiceUnknown = "service-unknown", Error, [Outbound], Logged, "",
             "start the service, or correct its name; `outrigger members` lists the members";
         /// All endpoints of a service are unavailable, or a Kubernetes Service has no ready pod.
         ServiceDown = "service-down", Error, [Outbound], Logged, "", "check the sidecars and applications of the service";
+        /// Requests [wait](../guides/traffic/queue.md) for a first instance, or the queue has rejected three. Or for 15 s, new
+        /// requests have waited for a slot, on average longer than they work and at least 0.1 s. An instance reports the clients that
+        /// wait there. It is an error if requests fail because there is no instance.
+        InstancesNeeded = "instances-needed", Warning, [Outbound], Logged, "", "";
         /// A timeout of this sidecar ended at least 5 % of the recent requests to a service, and at least three.
         CallsTimedOut = "calls-timed-out", Warning, [Outbound], Logged, "", "raise the timeout, or make the service answer sooner";
         /// A route, a limit or the check of JWTs ended as many. A 4xx counts only if it began with a change, or if a service of the

@@ -2,6 +2,7 @@
 
 mod calls;
 mod mesh;
+mod queue;
 pub(super) mod settings;
 mod sidecar;
 

@@ -4,8 +4,8 @@
 use self::{Place::*, Verdict::*};
 use super::{
     catalogue::{Concern, Kind, Kind::*, Severity},
-    finding::{Fact, Finding},
-    observations::{Barrier, CaptureGap, Failures, Outage, Silence, Source, Trouble, Way, harmed},
+    finding::{Fact, Fate, Finding},
+    observations::{Barrier, CaptureGap, Endpoint, Failures, Outage, Silence, Source, Trouble, Way, harmed},
 };
 use outrigger_api::sidecar::RequestCounts;
 use outrigger_journal::ANONYMOUS;
@@ -70,6 +70,11 @@ pub(super) static RULES: &[Rule] = &[
     Rule(at(Instance, &[Answering]), Voids, at(Instance, ENDPOINT).when(may_be_long_polls)),
     Rule(at(Observer, &[Stopping]), Voids, at(Observer, &[CaptureMissing, CaptureIncomplete])),
 
+    // While requests get through a queue, what waiting does to them says nothing about an instance.
+    Rule(at(Called, &[InstancesNeeded]).when(is_moving), Voids, at(Provider, &[EndpointSlow, EndpointLate])),
+    Rule(at(Called, &[InstancesNeeded]).when(is_moving), Voids, at(Provider, APPLICATION).when(may_be_waiting)),
+    Rule(at(Instance, &[InstancesNeeded]).when(is_moving_at_instance), Voids, at(Instance, ENDPOINT).when(may_be_waiting)),
+
     // Starts and stops.
     Rule(at(Observer, &[JustStarted]), Excuses, at(Observer, &[Starting, RulesAwaited, MeshNotJoined, ServiceUnknown])),
     Rule(at(Observer, &[JustStarted, Stopping]), Excuses, at(Observer, &[StoreNoQuorum, StoreNotStarted, StoreLogLost, StoreFewVoters])),
@@ -129,6 +134,16 @@ pub(super) static RULES: &[Rule] = &[
     Rule(at(Called, &[CallsTimedOut]), Explains, at(Provider, &[ApplicationFailing]).when(is_out_of_time)),
     Rule(at(Provider, DELAYING).when(harms_calls), Explains, at(Called, SETTINGS).when(waits_for_callee)),
     Rule(at(Call, &[EndpointHanging, EndpointSlow]), Explains, at(Call, SETTINGS).when(waits_for_callee)),
+
+    // A queue is the cause, unless the service has lost instances or speed.
+    Rule(at(Provider, WEAKENING).when(harms_calls), Explains, at(Called, &[InstancesNeeded])),
+    Rule(at(Provider, &[Drained, Starting]), Explains, at(Called, &[InstancesNeeded]).when(lacks_instance)),
+    Rule(at(Call, &[ServiceDown, EndpointsOut, EndpointHanging]), Explains, at(Call, &[InstancesNeeded])),
+    Rule(at(Called, &[InstancesNeeded]), Explains, at(Called, QUEUED).when(may_be_waiting)),
+    Rule(at(Called, &[InstancesNeeded]), Explains, at(Called, SETTINGS).when(waits_for_callee)),
+    Rule(at(Call, &[InstancesNeeded]), Explains, at(Call, QUEUED).when(may_be_waiting)),
+    Rule(at(Call, &[InstancesNeeded]), Explains, at(Call, SETTINGS).when(waits_for_callee)),
+    Rule(at(Call, &[InstancesNeeded]), Explains, at(Call, &[CallsAffected])),
 
     // Within the calls of one service.
     Rule(at(Call, SETTINGS).when(follows_change), Explains, at(Call, ENDPOINT)),
@@ -193,6 +208,11 @@ const CALLS: &[Kind] = &[
     CallsCancelled,
     CallsAffected,
 ];
+/// What leaves a service with less capacity than it is meant to have.
+const WEAKENING: &[Kind] =
+    &[ApplicationUnreachable, ApplicationUnhealthy, ApplicationSlow, ApplicationHanging, MemberSilent];
+/// What a caller sees of a queue that is too long.
+const QUEUED: &[Kind] = &[ServiceFailing, ServiceSlow, ConnectionsFailing, CallsCancelled, CallsAffected];
 const NO_ENDPOINT: &[Kind] = &[ServiceUnknown, ServiceDown];
 const SETTINGS: &[Kind] = &[CallsTimedOut, CallsRejected, CallsLimited, ProtocolMismatch];
 const FAILING: &[Kind] = &[ApplicationFailing, EndpointFailing, EndpointsOut];
@@ -316,6 +336,36 @@ fn may_be_long_polls(finding: &Finding<'_>) -> bool {
         if trouble.requests() <= MAX_POLLS)
 }
 
+fn is_moving(finding: &Finding<'_>) -> bool {
+    matches!(finding.fact, Fact::Shortage(shortage) if shortage.queue.served > 0)
+}
+
+fn is_moving_at_instance(finding: &Finding<'_>) -> bool {
+    is_moving(finding) && is_inbound(finding)
+}
+
+fn lacks_instance(finding: &Finding<'_>) -> bool {
+    matches!(finding.fact, Fact::Shortage(shortage) if !shortage.has_instance)
+}
+
+/// Whether a long queue has the same effect: requests are late, are given up, run out of time or are rejected by it.
+fn may_be_waiting(finding: &Finding<'_>) -> bool {
+    let fits = |group: &Failures| {
+        group.is_from_queue()
+            || group.is_deadline()
+            || matches!(&*group.reason, "overload" | "no_endpoint" | "request_timeout" | "try_timeout")
+    };
+    match finding.fact {
+        // The application itself has stopped answering.
+        Fact::Trouble(None, _) | Fact::Trouble(_, Trouble::Stalled { .. }) => false,
+        Fact::Trouble(_, Trouble::Failing { status, .. }) => matches!(status, 0 | 503 | 504),
+        Fact::Trouble(..) => true,
+        Fact::Outage(Endpoint { outage: Some((Outage::Unhealthy | Outage::Unreachable, _)), .. }) => false,
+        Fact::Share(.., Fate::BrokenOff) => false,
+        _ => finding.failures.is_none_or(fits),
+    }
+}
+
 fn is_lifted(finding: &Finding<'_>) -> bool {
     matches!(finding.fact, Fact::Denial(denied) if denied.barrier == Barrier::Lifted)
 }
@@ -395,6 +445,7 @@ fn passes_on_delays(finding: &Finding<'_>) -> bool {
     let is_slow = finding.call.is_some_and(|call| {
         let mut troubles = call.endpoints.iter().filter_map(|endpoint| endpoint.trouble);
         call.traffic.slowness.is_some()
+            || call.traffic.queue.is_some_and(|queue| queue.delays())
             || troubles.any(|(trouble, _)| !matches!(trouble, Trouble::Failing { .. }))
     });
     /// A request that takes this long makes an application count as slow.

@@ -81,11 +81,21 @@ pub(crate) enum Fact<'a> {
     /// So many of all had this fate.
     Share(u64, u64, Fate),
     Slowness(u64, u64),
+    Shortage(Shortage),
     Failures(&'a Failures),
     Denial(&'a DeniedCaller),
     Client(&'a RejectedClient),
     UnlistedHosts(&'a Hosts),
     UnresolvedHosts(&'a Hosts),
+}
+
+/// What shows that a service needs more instances.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Shortage {
+    pub(crate) queue: Queue,
+    /// Recent requests that the queue has rejected.
+    pub(crate) rejected: u32,
+    pub(crate) has_instance: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

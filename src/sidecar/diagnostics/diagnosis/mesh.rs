@@ -63,6 +63,7 @@ fn identity<'a>(finding: &'a Finding<'_>) -> (Kind, &'a str, &'a str) {
         (Some(change), _) if !change.key.is_empty() => (Kind::Unknown, &change.key, ""),
         (_, Fact::Reported(condition)) if kind == Kind::Unknown => (kind, &condition.name, &finding.subject),
         _ if kind == Kind::LinkLossy => (kind, "", ""),
+        (_, Fact::Shortage(_)) => (kind, finding.service, ""),
         (_, Fact::Silent(_) | Fact::Absent(_) | Fact::Disk(_)) => (kind, "", finding.severity.as_str()),
         _ if ENDPOINT.contains(&kind) => (Kind::EndpointsOut, finding.node, ""),
         (_, Fact::Denial(_) | Fact::UnlistedHosts(_) | Fact::Client(_)) => {
@@ -134,7 +135,13 @@ fn is_consequence(finding: &Finding<'_>, cause: &Finding<'_>) -> bool {
     let is_cleared = cause.follows_change && !finding.follows_change;
     let is_other_change = !is_cleared && finding.change.is_some_and(has_acted) && key(finding) != key(cause);
     let is_unseen = (finding.concerns == [Concern::Shared] && !matches!(finding.fact, Fact::Silent(_)))
-        || matches!(finding.kind, Kind::RateLimitCutOff | Kind::CertificateNotRenewed | Kind::SharedOutdated);
+        || matches!(
+            finding.kind,
+            Kind::RateLimitCutOff
+                | Kind::CertificateNotRenewed
+                | Kind::SharedOutdated
+                | Kind::InstancesNeeded
+        );
     finding.severity <= Severity::Warning && (is_other_change || is_unseen)
 }
 
@@ -204,6 +211,8 @@ fn states<'a>(survey: &'a Survey, graph: &Graph<'a>, roots: &[usize]) -> BTreeMa
         let is_own = finding.kind == Kind::Starting || finding.concerns.contains(&Concern::Inbound);
         let nodes = match finding.fact {
             Fact::AllOut(call) => call.endpoints.iter().map(Endpoint::name).collect(),
+            // An instance that has too much to do is well.
+            Fact::Shortage(_) => continue,
             Fact::Outage(_) | Fact::Trouble(..) => vec![finding.node],
             _ if is_lost || is_own => vec![finding.node],
             _ => continue,

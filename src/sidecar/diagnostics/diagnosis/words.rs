@@ -33,6 +33,7 @@ pub(super) fn describe(group: &[&Finding<'_>], view: View) -> (String, String) {
     let first = group[0];
     let mut text = match first.fact {
         Fact::Port(_) => ports(group),
+        Fact::Shortage(_) => calls::shortage(group),
         Fact::EndsAt(_) if view == View::Mesh && first.kind == Kind::CertificateNotRenewed => {
             let ends = group.iter().filter_map(|finding| Some(finding.observer.certificates.validity?.1));
             format!(
@@ -159,6 +160,7 @@ fn text(finding: &Finding<'_>, view: View) -> String {
         Fact::Slowness(current, usual) => {
             format!("{lead}: its median latency is {}, usually {}", millis(current), millis(usual.max(1)))
         }
+        Fact::Shortage(_) => calls::shortage(&[finding]),
         Fact::Failures(group) => calls::failures(finding, group),
         Fact::Denial(denied) => calls::denial(service, denied),
         Fact::Client(client) => {

@@ -10,6 +10,7 @@ use crate::{
         request::{Forwarded, Head},
         service,
         settings::Local,
+        traffic,
     },
     status::denial::Rules,
 };
@@ -113,6 +114,9 @@ pub(crate) fn inbound(local: &Local, caller: Option<&str>, port: Option<u16>) ->
             format!("{own} checks each request with a JWT or `ext_authz`, which a connection cannot pass");
         reject(&mut answer, "rule", &why).at(local.file.place(&["intentions"]));
     } else if is_allowed(local, caller.unwrap_or("anonymous"), &mut answer) {
+        if other_port.is_none() {
+            traffic::describe_limit(local, &mut answer);
+        }
         answer.end(Outcome::Forwarded, format!("forwarded to {own}"));
     }
     answer
@@ -129,6 +133,9 @@ fn to_service(local: &Local, cluster: &Cluster, answer: &mut Answer) {
     }
     let name = &*cluster.params.name;
     service::describe_endpoints(local, cluster, SelectionId::ALL, &candidates, answer);
+    if service::awaits_instance(cluster, name, answer) {
+        return;
+    }
     if candidates.is_empty() {
         reject(answer, "endpoint", &format!("{name} has no endpoint for it"));
         return;

@@ -70,6 +70,7 @@ impl Question for Inbound {
                 if !is_admitted || !traffic::passes_key(&section, &request, &inbound.route, &mut answer) {
                     return Ok(answer);
                 }
+                traffic::describe_limit(local, &mut answer);
                 traffic::describe_timeout(&section, inbound.route.timeout, &mut answer);
                 describe_application(local, &mut answer);
                 if checks.contains(&Check::External) && inbound.authz.mode() == EnforcementMode::Enforce {

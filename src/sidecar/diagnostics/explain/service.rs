@@ -95,6 +95,14 @@ pub(crate) fn describe_endpoints(
         "connect_timeout",
         format!("{} to connect", short_duration(cluster.params.connect_timeout)),
     );
+    if let Some(wait) = wait_for_instance(cluster) {
+        answer.setting(
+            "queue",
+            &section,
+            "wait_for_instance",
+            format!("waits up to {wait} while there is no instance"),
+        );
+    }
     if let EndpointSource::Dns { name, .. } = &cluster.params.source {
         answer.setting("dns", &section, "dns", &**name);
     }
@@ -160,6 +168,9 @@ pub(crate) fn add_hops(
     request: &Forwarded,
     answer: &mut Answer,
 ) {
+    if awaits_instance(cluster, name, answer) {
+        return;
+    }
     if candidates.is_empty() {
         answer.reject("endpoint", 503, &format!("{name} has no endpoint for it"));
         return;
@@ -204,6 +215,19 @@ pub(crate) fn add_hops(
             });
         }
     }
+}
+
+/// Whether a call would wait for a first instance. If so, that is how `answer` ends.
+pub(crate) fn awaits_instance(cluster: &Cluster, name: &str, answer: &mut Answer) -> bool {
+    let waits = cluster.endpoints.is_empty() && wait_for_instance(cluster).is_some();
+    if waits {
+        answer.unknown("endpoint", &format!("{name} has no instance; it waits for one to start"));
+    }
+    waits
+}
+
+fn wait_for_instance(cluster: &Cluster) -> Option<String> {
+    Some(cluster.params.wait_for_instance).filter(|wait| !wait.is_zero()).map(short_duration)
 }
 
 fn tags(tags: &Tags) -> String {

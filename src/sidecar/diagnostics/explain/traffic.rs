@@ -75,6 +75,16 @@ pub(crate) fn passes_key(
     has_key
 }
 
+/// Describes the slots of the local application, if it has a limit.
+pub(crate) fn describe_limit(local: &Local, answer: &mut Answer) {
+    let own = &local.config.directory.local;
+    let Some(limit) = own.concurrency.limit else { return };
+    let mut section = local.section(&["service"]);
+    section.shared = local.shared.applied(RecordKind::Policy, &own.name);
+    let text = format!("each instance takes {limit} at once; others wait for a slot");
+    answer.setting("queue", &section, "concurrency.limit", text);
+}
+
 pub(crate) fn describe_timeout(section: &Section<'_>, timeout: Option<Duration>, answer: &mut Answer) {
     let limit = timeout.map_or_else(|| "none".to_owned(), short_duration);
     answer.setting("timeout", section, "timeout", format!("{limit} for the request"));

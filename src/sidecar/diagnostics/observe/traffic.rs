@@ -13,7 +13,7 @@ use crate::{
     status::node_names::NodeNames,
 };
 use outrigger_admin::{Problem, query::Query};
-use outrigger_api::mesh::{Traffic, TrafficRow};
+use outrigger_api::mesh::{ServiceQueue, Traffic, TrafficRow};
 use outrigger_journal::{ANONYMOUS, Call, ConnectionRow, Counts, Filter};
 use outrigger_rt::clock;
 use outrigger_types::{CollectMap as _, Direction, Secret};
@@ -50,6 +50,8 @@ pub(crate) struct Report {
     /// The port of its application.
     port: Option<u16>,
     lines: Vec<(Key, Figures)>,
+    /// The requests and connections that wait at it now, by service.
+    waiting: Vec<(String, u32)>,
 }
 
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -103,6 +105,7 @@ pub(crate) async fn gather(
     Ok(Traffic {
         window_seconds: f64::from(window_ms) / 1e3,
         items: sum(&reports.given, question.by, &sidecar.node_names()),
+        queues: queues(&reports.given),
         unanswered: reports.unanswered(),
     })
 }
@@ -138,10 +141,22 @@ fn report(sidecar: &Sidecar, question: &Question) -> Report {
             lines.entry(key).or_default().merge(&Figures::of(group));
         }
     }
+    let snapshot = sidecar.parts.cell.load();
+    let called = snapshot.clusters.iter().map(|cluster| (Direction::Outbound, cluster));
+    let waiting =
+        called.chain([(Direction::Inbound, &snapshot.inbound.cluster)]).filter_map(|(direction, cluster)| {
+            let (service, waiting) = (&*cluster.params.name, cluster.live.queue()?.waiting);
+            // An instance does not count its waiting clients by caller.
+            let is_known = direction == Direction::Outbound || question.filter.from.is_none();
+            let is_selected =
+                is_known && question.filter.matches_call(Call { direction, source: "", service }, &own);
+            (waiting > 0 && is_selected).then(|| (service.to_owned(), waiting))
+        });
     Report {
+        waiting: waiting.collect(),
         window_ms: u32::try_from(window.as_millis()).unwrap_or(u32::MAX),
         has_identity: sidecar.parts.identity.is_some(),
-        port: sidecar.parts.cell.load().inbound.port(),
+        port: snapshot.inbound.port(),
         lines: lines.into_iter().collect(),
     }
 }
@@ -167,6 +182,14 @@ impl Figures {
     }
 }
 
+fn queues(reports: &[(Node, Report)]) -> Vec<ServiceQueue> {
+    let mut sums = BTreeMap::<&str, u64>::new();
+    for (service, waiting) in reports.iter().flat_map(|(_, report)| &report.waiting) {
+        *sums.entry(service).or_default() += u64::from(*waiting);
+    }
+    sums.into_iter().map(|(service, waiting)| ServiceQueue { service: service.to_owned(), waiting }).collect()
+}
+
 /// A request passes two sidecars and counts once: at its caller, or at the called sidecar if no caller reports it.
 fn sum(reports: &[(Node, Report)], by: Detail, names: &NodeNames) -> Vec<TrafficRow> {
     let reporting: BTreeSet<&str> = reports.iter().map(|(node, _)| &*node.service).collect();
@@ -182,6 +205,8 @@ fn sum(reports: &[(Node, Report)], by: Detail, names: &NodeNames) -> Vec<Traffic
     }
     let mut sums = BTreeMap::<([&str; 4], Option<u16>), (f64, Figures)>::new();
     let mut denials = BTreeMap::<_, u64>::new();
+    // Without the route, which the called sidecar does not know.
+    let mut at_instances = BTreeMap::<_, Counts>::new();
     for (Node { name: node, service, .. }, body) in reports {
         let (service, instance) = (&**service, if by == Detail::Instance { &**node } else { "" });
         for (Key { is_inbound, names: [other, route, endpoint], port }, figures) in &body.lines {
@@ -203,6 +228,7 @@ fn sum(reports: &[(Node, Report)], by: Detail, names: &NodeNames) -> Vec<Traffic
             };
             if *is_inbound && (is_known || (other == ANONYMOUS && called_anonymously.contains(service))) {
                 *denials.entry(key).or_default() += u64::from(figures.counts.denied);
+                at_instances.entry(([other, service, instance], key.1)).or_default().merge(&figures.counts);
                 continue;
             }
             let (rate, sum) = sums.entry(key).or_default();
@@ -211,7 +237,12 @@ fn sum(reports: &[(Node, Report)], by: Detail, names: &NodeNames) -> Vec<Traffic
         }
     }
     let rows = sums.into_iter().map(|(key, (rate, figures))| {
-        let row = row(by, key, rate, &figures);
+        let ([from, to, _, instance], port) = key;
+        let from = if figures.counts.mutual > 0 { from } else { ANONYMOUS };
+        let row = with_waits_at_instances(
+            row(by, key, rate, &figures),
+            at_instances.get(&([from, to, instance], port)),
+        );
         // The caller of a connection may take a denial for a reset.
         match denials
             .get(&key)
@@ -225,13 +256,34 @@ fn sum(reports: &[(Node, Report)], by: Detail, names: &NodeNames) -> Vec<Traffic
     rows.collect()
 }
 
+/// Adds the time that the calls of `row` have waited at their instances, which their caller takes for work.
+fn with_waits_at_instances(row: TrafficRow, served: Option<&Counts>) -> TrafficRow {
+    let Some((served, queued)) = served.and_then(|served| Some((served, mean_queue_ms(served)?))) else {
+        return row;
+    };
+    TrafficRow {
+        mean_queue_ms: Some(row.mean_queue_ms.unwrap_or_default() + queued),
+        mean_work_ms: served.work.mean().map(millis),
+        ..row
+    }
+}
+
+/// The mean over all requests, also those that did not wait.
+fn mean_queue_ms(counts: &Counts) -> Option<f64> {
+    (counts.queued.count > 0).then(|| (counts.queued.micros / u64::from(counts.requests.max(1))) as f64 / 1e3)
+}
+
+fn millis(duration: Duration) -> f64 {
+    duration.as_micros() as f64 / 1e3
+}
+
 fn row(
     by: Detail,
     ([from, to, route, instance], port): ([&str; 4], Option<u16>),
     rate: f64,
     figures: &Figures,
 ) -> TrafficRow {
-    let (counts, millis) = (&figures.counts, |latency: Duration| latency.as_micros() as f64 / 1e3);
+    let counts = &figures.counts;
     TrafficRow {
         from: from.to_owned(),
         to: to.to_owned(),
@@ -243,6 +295,8 @@ fn row(
         denied: counts.denied.into(),
         p50_ms: counts.percentile(50).map(millis),
         p99_ms: counts.percentile(99).map(millis),
+        mean_queue_ms: mean_queue_ms(counts),
+        mean_work_ms: counts.work.mean().map(millis),
         reason: counts.reasons.iter().max_by_key(|(_, count)| **count).map(|(reason, _)| reason.clone()),
         mtls: counts.mutual > 0 && counts.plain == 0,
         tcp: port.is_some(),
@@ -295,6 +349,31 @@ mod tests {
             ["anonymous pay 10", "cart pay 60", "old pay 10"]
         );
         assert_eq!(rates(&[cart(10_000, false), pay()]), ["cart pay 10", "old pay 10"]);
+    }
+
+    #[test]
+    fn waits_count_once_whether_at_the_caller_or_at_the_instance() {
+        let line = |is_inbound, other, queued: u64, work: u64| {
+            let time = |millis: u64| json!({ "count": 10 * millis.min(1), "micros": millis * 10_000 });
+            let counts = json!({ "requests": 10, "mutual": 10, "queued": time(queued), "work": time(work) });
+            json!([{ "is_inbound": is_inbound, "names": [other, "", ""] }, { "counts": counts }])
+        };
+        let served = [line(true, "new", 0, 49), line(true, "old", 800, 50), line(true, "quick", 0, 3)];
+        // Release 0.5 reports neither time.
+        let old = json!([{ "names": ["pay", "", ""] }, { "counts": { "requests": 10, "mutual": 10 } }]);
+        let reports = [
+            answer(
+                "new",
+                json!({ "has_identity": true, "lines": [line(false, "pay", 900, 50)], "waiting": [["pay", 3]] }),
+            ),
+            answer("old", json!({ "has_identity": true, "lines": [old] })),
+            answer("quick", json!({ "has_identity": true, "lines": [line(false, "pay", 0, 4)] })),
+            answer("pay", json!({ "lines": served, "waiting": [["pay", 2]] })),
+        ];
+        let rows = sum(&reports, Detail::Service, &NodeNames::default());
+        let times: Vec<_> = rows.iter().map(|row| (row.mean_queue_ms, row.mean_work_ms)).collect();
+        assert_eq!(times, [(Some(900.0), Some(50.0)), (Some(800.0), Some(50.0)), (None, Some(4.0))]);
+        assert_eq!(queues(&reports), [ServiceQueue { service: "pay".to_owned(), waiting: 5 }]);
     }
 
     #[test]

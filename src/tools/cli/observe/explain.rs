@@ -3,7 +3,7 @@
 use super::{LOCAL_ONLY, connections, get_as_operator, outcome, unanswered_lines, wrap};
 use outrigger_api::{
     Received,
-    mesh::{RequestTree, TreeHop},
+    mesh::{RequestHop, RequestTree, TreeHop},
 };
 use outrigger_console::{
     admin::{QueryArgs, percent_encode, printable},
@@ -75,13 +75,8 @@ fn lines(TreeHop { depth, is_cause, is_inferred, hop }: &TreeHop) -> String {
             ),
         });
     }
-    let parts = [("before sending", hop.send_ms), ("waiting", hop.wait_ms), ("for the body", hop.body_ms)];
     details.extend(hop.connection.as_ref().map(connections::describe));
-    // A small part is not where the time went.
-    let parts = parts.iter().filter(|(_, millis)| {
-        hop.connection.is_none() && !hop.attempts.is_empty() && *millis * 10.0 >= hop.duration_ms
-    });
-    details.extend(parts.map(|(name, millis)| format!("{} {name}", format_millis(*millis))));
+    details.extend(times(hop));
     details.extend(is_inferred.then(|| "matched by time, since the application passed no ID on".to_owned()));
     let indent = "  ".repeat((*depth).min(MAX_INDENT));
     let mut text = match indent.get(2..) {
@@ -98,6 +93,24 @@ fn lines(TreeHop { depth, is_cause, is_inferred, hop }: &TreeHop) -> String {
     text
 }
 
+/// Where the time of `hop` went.
+fn times(hop: &RequestHop) -> Vec<String> {
+    let was_queued = hop.queue_ms > 0.0;
+    let mut parts = Vec::from_iter(was_queued.then_some(("in the queue", hop.queue_ms)));
+    if hop.connection.is_none() && !hop.attempts.is_empty() {
+        // A small part is not where the time went, but a wait is only understood beside the work.
+        let is_large = |millis: f64| millis * 10.0 >= hop.duration_ms;
+        let before = hop.send_ms - hop.queue_ms;
+        parts.extend(is_large(before).then_some(("before sending", before)));
+        parts.extend(
+            (is_large(hop.wait_ms) || (was_queued && hop.wait_ms >= 1.0))
+                .then_some(("for the response", hop.wait_ms)),
+        );
+        parts.extend(is_large(hop.body_ms).then_some(("for the body", hop.body_ms)));
+    }
+    parts.into_iter().map(|(name, millis)| format!("{} {name}", format_millis(millis))).collect()
+}
+
 fn retry_obstacle(reason: &str) -> &str {
     match reason {
         "attempts" => "no attempt is left, or an earlier hop retries",
@@ -112,3 +125,18 @@ fn retry_obstacle(reason: &str) -> &str {
 
 /// Leaves half of a line for the text.
 const MAX_INDENT: usize = 24;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use outrigger_api::mesh::RequestAttempt;
+
+    #[test]
+    fn a_wait_in_the_queue_is_shown_beside_the_work_however_small_that_is() {
+        let waited =
+            RequestHop { duration_ms: 920.0, send_ms: 900.0, queue_ms: 899.0, ..RequestHop::default() };
+        assert_eq!(times(&waited), ["899ms in the queue"]);
+        let served = RequestHop { wait_ms: 20.0, attempts: vec![RequestAttempt::default()], ..waited };
+        assert_eq!(times(&served), ["899ms in the queue", "20ms for the response"]);
+    }
+}

@@ -138,8 +138,10 @@ fn line(hop: &RequestHop, output: Output) -> String {
     } else {
         format!("{node} → {}", cell(to))
     };
-    let text =
-        format!("{time} {call:<18} {:>6} {} {method} {path}", format_millis(hop.duration_ms), outcome(hop),);
+    let queued =
+        if hop.queue_ms > 0.0 { format!(" (queued {})", format_millis(hop.queue_ms)) } else { String::new() };
+    let duration = format_millis(hop.duration_ms);
+    let text = format!("{time} {call:<18} {duration:>6} {} {method} {path}{queued}", outcome(hop));
     let (text, id) = (printable(&text), printable(&hop.request_id));
     // The ID stays in one piece, to be copied.
     let fits = terminal_size().is_none_or(|(_, columns)| text.chars().count() + 2 + id.len() <= columns);

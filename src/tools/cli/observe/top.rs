@@ -107,7 +107,8 @@ fn draw(text: &str, (rows, columns): (usize, usize)) -> String {
 }
 
 fn text(traffic: &Traffic, by: Detail) -> String {
-    let (seconds, missing) = (traffic.window_seconds, unanswered_lines(&traffic.unanswered));
+    let (seconds, missing) =
+        (traffic.window_seconds, waiting_line(traffic) + &unanswered_lines(&traffic.unanswered));
     if traffic.items.is_empty() {
         return format!("no requests in the last {seconds:.0}s\n{missing}");
     }
@@ -122,30 +123,41 @@ fn text(traffic: &Traffic, by: Detail) -> String {
     };
     let has_connections = traffic.items.iter().any(has_connections);
     let (bytes, open): (&[usize], &[usize]) = if has_connections { (&[9, 10, 11], &[9]) } else { (&[], &[]) };
-    let table = columns(&[wide, bytes, &[12]].concat(), &rows);
+    let has_waits = traffic.items.iter().any(|row| row.mean_queue_ms.is_some());
+    let times: &[usize] = if has_waits { &[13, 14] } else { &[] };
+    let table = columns(&[wide, times, bytes, &[12]].concat(), &rows);
     // In a narrow terminal, the reason of a failure matters more than median, padlock and bytes.
     let fits =
         terminal_size().is_none_or(|(_, width)| table.lines().all(|line| line.chars().count() < width));
-    let table = if fits { table } else { columns(&[narrow, open, &[12]].concat(), &rows) };
+    let table = if fits { table } else { columns(&[narrow, times, open, &[12]].concat(), &rows) };
     let what = if has_connections { "requests and connections" } else { "requests" };
     format!("{what} of the last {seconds:.0}s\n{missing}\n{table}")
+}
+
+/// What has not ended yet is in no row.
+fn waiting_line(traffic: &Traffic) -> String {
+    let queues = traffic.queues.iter().map(|queue| format!("{} for {}", queue.waiting, cell(&queue.service)));
+    match queues.collect::<Vec<_>>().join(", ") {
+        all if all.is_empty() => all,
+        all => format!("waiting now: {all}\n"),
+    }
 }
 
 fn has_connections(row: &TrafficRow) -> bool {
     row.tcp || row.open > 0
 }
 
-fn columns(shown: &[usize], rows: &[[String; 13]]) -> String {
+fn columns(shown: &[usize], rows: &[[String; 15]]) -> String {
     // Columns without any text at the end of a line take no room.
     let at = |column: usize| shown.get(column).copied();
-    let heading: [&str; 13] = std::array::from_fn(|column| at(column).map_or("", |at| HEADING[at]));
-    let row = |row: &[String; 13]| {
+    let heading: [&str; 15] = std::array::from_fn(|column| at(column).map_or("", |at| HEADING[at]));
+    let row = |row: &[String; 15]| {
         std::array::from_fn(|column| at(column).map_or_else(String::new, |at| row[at].clone()))
     };
     format_columns(heading, rows.iter().map(row))
 }
 
-fn cells(row: &TrafficRow) -> [String; 13] {
+fn cells(row: &TrafficRow) -> [String; 15] {
     // Rounded down: 100 % means all.
     let success =
         (row.requests.saturating_sub(row.failed) as f64 * 1000.0 / row.requests.max(1) as f64).floor() / 10.0;
@@ -165,10 +177,12 @@ fn cells(row: &TrafficRow) -> [String; 13] {
         of_connections(format_bytes(row.bytes_in_per_second) + "/s"),
         of_connections(format_bytes(row.bytes_out_per_second) + "/s"),
         optional_cell(row.reason.as_ref()),
+        or_dash(row.mean_queue_ms.map(format_millis)),
+        or_dash(row.mean_work_ms.map(format_millis)),
     ]
 }
 
-const HEADING: [&str; 13] = [
+const HEADING: [&str; 15] = [
     "CALLER",
     "SERVICE",
     "ROUTE",
@@ -182,6 +196,8 @@ const HEADING: [&str; 13] = [
     "UP",
     "DOWN",
     "TOP FAILURE",
+    "QUEUE",
+    "WORK",
 ];
 
 #[cfg(test)]
@@ -205,6 +221,19 @@ mod tests {
             lines[0].contains("b [2J") && lines[0].contains("99.9 %") && lines[1].contains("100 %"),
             "{output}"
         );
+    }
+
+    #[test]
+    fn waiting_and_working_get_columns_only_if_a_request_has_waited() {
+        let row = TrafficRow { mean_work_ms: Some(200.0), ..TrafficRow::default() };
+        let mut traffic = Traffic { items: vec![row], ..Traffic::default() };
+        assert!(!text(&traffic, Detail::Service).contains("WORK"));
+        traffic.items[0].mean_queue_ms = Some(900.0);
+        traffic.queues.push(outrigger_api::mesh::ServiceQueue { service: "pay".to_owned(), waiting: 7 });
+        let output = text(&traffic, Detail::Service).split_whitespace().collect::<Vec<_>>().join(" ");
+        for part in ["waiting now: 7 for pay", "QUEUE WORK TOP FAILURE", "900ms 200ms"] {
+            assert!(output.contains(part), "{output}");
+        }
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Detects the problems of the application, of its callers, and of the services that it calls.
 
+use super::queue;
 use crate::diagnosis::{
     catalogue::{Kind::*, Severity},
     finding::{Fact, Fate, Findings},
@@ -46,6 +47,7 @@ fn application<'a>(found: &mut Findings<'a>, own: &'a Application) {
     }
     found.add_errors(ApplicationUnhealthy, &own.failed_check);
     found.add_if(PodNotReady, own.is_pod_unready);
+    queue::at_application(found, own);
     found.add_if(Answering, own.holds_and_answers);
     if let Some((current, usual)) = traffic.slowness {
         found.add(ApplicationSlow, Fact::Slowness(current, usual));
@@ -101,6 +103,10 @@ fn endpoints<'a>(found: &mut Findings<'a>, call: &'a Call) {
         return;
     }
     if call.endpoint_count == 0 {
+        let is_off = call.may_be_off && harmed(&call.traffic.requests) == 0;
+        if queue::for_first_instance(found, call) || is_off {
+            return;
+        }
         let kind = match call.source {
             Source::List => return,
             Source::Pods(_) => ServiceDown,
@@ -110,6 +116,7 @@ fn endpoints<'a>(found: &mut Findings<'a>, call: &'a Call) {
             call.failed_lookup.as_ref().and_then(|error| error.since);
         return;
     }
+    queue::for_slots(found, call);
     found.add_errors(NameUnresolved, &call.failed_lookup);
     if call.endpoints.iter().filter(|endpoint| endpoint.outage.is_some()).count() == call.endpoint_count {
         found.add(ServiceDown, Fact::AllOut(call));

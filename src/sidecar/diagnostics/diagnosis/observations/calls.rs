@@ -29,6 +29,8 @@ observed! {
         source: Source,
         failed_lookup: Option<Error>,
         endpoint_count: usize,
+        /// Whether it has `wait_for_instance`, and so is meant to have no instance at times.
+        may_be_off: bool,
         /// Those with a problem, and the others unless the source is [`Source::Members`].
         endpoints: Vec<Endpoint>,
         /// Members of the service that are no endpoints, and those that have left.
@@ -61,6 +63,21 @@ observed! {
         broken_off: u64,
         /// The current and the usual median in milliseconds, while they are far apart.
         slowness: Option<(u64, u64)>,
+        queue: Option<Queue>,
+    }
+
+    /// Requests or connections that wait at this sidecar for a slot or a first instance.
+    #[derive(Copy)]
+    struct Queue {
+        waiting: u32,
+        /// Recent waits that are over, and the requests that were served after one.
+        ended: u32,
+        served: u32,
+        /// The mean wait of all recent requests, and the mean work of those that had to wait.
+        wait_millis: u64,
+        work_millis: u64,
+        /// For how long new requests have kept joining it.
+        seconds: u64,
     }
 
     /// Requests or connections that went wrong in the same way.

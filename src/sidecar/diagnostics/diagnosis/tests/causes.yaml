@@ -292,3 +292,35 @@ an application is not blamed for errors that its database may have sent:
         connections: [{ direction: outbound, from: cart, to: redis, total: 60 }]
   is: warning application-failing cart-1
   says: ["`redis` over TCP", cannot tell]
+
+a queue is one cause, wherever requests wait, and no instance is sick for it:
+  mesh:
+    members:
+      - member: cart-1
+        application: { traffic: { slowness: [900, 9] } }
+        calls:
+          - service: pay
+            endpoint_count: 1
+            endpoints: [{ node: pay-1, trouble: [{ slow: { responses: 5, millis: 900, others_micros: 9 } }, 0] }]
+            traffic: { queue: &long_queue { waiting: 4, ended: 90, served: 90, wait_millis: 900, work_millis: 200, seconds: 60 } }
+      - member: old-1
+        calls:
+          - service: pay
+            endpoint_count: 1
+            endpoints: [{ node: pay-1, trouble: [{ silent: { stuck: 5, given_up: 9, seconds: 6 } }, 0] }]
+            traffic: { requests: { total: 100, failed: 30 }, slowness: [900, 200] }
+        failures: [{ peer: pay, reason: overload, is_remote: true, status: 503, count: 30, total: 30 }]
+      - member: pay-1
+        application: { traffic: { queue: *long_queue, attempts: 9, cancelled_attempts: 20 } }
+  is: warning instances-needed cart-1 pay-1; cart>pay; old>pay
+  says: [8 requests waiting, waits 900ms]
+  states: { pay-1: healthy, cart-1: affected }
+
+a queue behind an application that hangs is its consequence:
+  mesh:
+    members:
+      - member: cart-1
+        calls: [{ service: pay, endpoint_count: 1, traffic: { queue: { waiting: 40, seconds: 60 } } }]
+      - member: pay-1
+        application: { trouble: [{ silent: { stuck: 4, given_up: 0, seconds: 60 } }, 940] }
+  is: error application-hanging pay-1; cart>pay; instances-needed

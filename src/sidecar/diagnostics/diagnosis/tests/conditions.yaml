@@ -433,3 +433,57 @@ the same a quarter of an hour later:
     failures: [{ peer: pay, route: new, reason: not_found, status: 404, count: 9, total: 900, first: 90 }]
     changes: [{ key: routes/new, route: new, revision: 8, at: 90, topics: [route] }]
   is: ""
+
+requests that keep waiting longer than they work need more instances:
+  seen:
+    calls:
+      - service: pay
+        endpoint_count: 2
+        traffic: { queue: { waiting: 4, ended: 90, served: 90, wait_millis: 900, work_millis: 200, seconds: 15 } }
+  is: warning instances-needed
+  says: ["4 requests waiting for a slot", "900ms, for 200ms of work", "start more instances of `pay`"]
+
+a burst, and a queue that is shorter than the work, need none:
+  seen:
+    calls:
+      - { service: pay, endpoint_count: 2, traffic: { queue: { waiting: 80, ended: 9, wait_millis: 5000, work_millis: 200, seconds: 14 } } }
+      - { service: db, endpoint_count: 2, traffic: { queue: { waiting: 1, ended: 90, wait_millis: 150, work_millis: 200, seconds: 900 } } }
+      - { service: kv, endpoint_count: 2, traffic: { queue: { waiting: 1, ended: 90, wait_millis: 20, work_millis: 2, seconds: 900 } } }
+  is: ""
+
+the need for instances ends only well below its limit:
+  seen:
+    calls: [{ service: db, endpoint_count: 2, traffic: { queue: { ended: 90, wait_millis: 150, work_millis: 200, seconds: 900 } } }]
+    held: [[instances-needed, db, 900]]
+  is: warning instances-needed
+
+what the queue rejects follows from the lack of instances:
+  seen:
+    calls: [{ service: pay, endpoint_count: 2, traffic: { requests: { total: 100, failed: 30 } } }]
+    failures: [{ peer: pay, reason: queue_full, status: 503, count: 30, total: 30 }]
+  is: warning instances-needed | so service-failing
+  says: [rejected 30 requests]
+
+errors of the application do not follow from its queue:
+  seen:
+    calls:
+      - service: pay
+        endpoint_count: 2
+        traffic: { requests: { total: 100, failed: 30 }, queue: { ended: 90, served: 60, wait_millis: 900, seconds: 60 } }
+    failures: [{ peer: pay, reason: status, status: 500, count: 30, total: 30 }]
+  is: warning instances-needed | warning service-failing
+
+requests wait for a first instance:
+  seen: { calls: [{ service: pay, traffic: { queue: { waiting: 2 } } }] }
+  is: warning instances-needed
+  says: ["`pay` has no instance: 2 requests waiting"]
+
+requests have waited for a first instance in vain:
+  seen:
+    calls: [{ service: pay, traffic: { requests: { total: 9, failed: 9 }, queue: { ended: 9, wait_millis: 30000 } } }]
+    failures: [{ peer: pay, reason: no_endpoint, status: 503, count: 9, total: 9 }]
+  is: error instances-needed | so service-failing
+
+a service that may be off is no problem while nobody waits for it:
+  seen: { calls: [{ service: pay, may_be_off: true }, { service: api.app_80, source: { pods: 0 }, may_be_off: true }] }
+  is: ""

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use super::{View, clause, first_of, millis, seconds};
 use crate::diagnosis::{
     catalogue::Kind,
-    finding::{Fact, Fate, Finding},
+    finding::{Fact, Fate, Finding, Shortage},
     observations::*,
 };
 use outrigger_api::sidecar::{ConnectionCounts, RequestCounts};
@@ -120,6 +120,36 @@ pub(super) fn no_endpoints(call: &Call) -> String {
     };
     let members = clause(UNUSED, &call.unused_members) + &clause("; stopped: ", &call.left_members);
     format!("`{name}` has no endpoints: {reason}{members}")
+}
+
+/// Adds up what the sidecars in `group` see of the queue of one service.
+pub(super) fn shortage(group: &[&Finding<'_>]) -> String {
+    let all = group.iter().filter_map(|finding| match finding.fact {
+        Fact::Shortage(shortage) => Some(shortage),
+        _ => None,
+    });
+    let sum = |count: fn(Shortage) -> u32| all.clone().map(count).fold(0, u32::saturating_add);
+    let (waiting, rejected) = (sum(|one| one.queue.waiting), sum(|one| one.rejected));
+    let service = group[0].service;
+    if all.clone().all(|one| !one.has_instance) {
+        let fate = match waiting {
+            0 => "requests have waited for one in vain".to_owned(),
+            _ => format!("{} waiting for one", counted(waiting, "request")),
+        };
+        return format!("`{service}` has no instance: {fate}");
+    }
+    let mut parts = Vec::new();
+    parts.extend((waiting > 0).then(|| format!("{} waiting for a slot", counted(waiting, "request"))));
+    let worst =
+        all.map(|one| one.queue).filter(|queue| queue.ended > 0).max_by_key(|queue| queue.wait_millis);
+    parts.extend(worst.map(|Queue { wait_millis, work_millis, .. }| match work_millis {
+        0 => format!("the mean wait is {}", millis(wait_millis)),
+        _ => format!("the mean wait is {}, for {} of work", millis(wait_millis), millis(work_millis)),
+    }));
+    parts.extend(
+        (rejected > 0).then(|| format!("the queue has just rejected {}", counted(rejected, "request"))),
+    );
+    format!("`{service}` needs more instances: {}", parts.join("; "))
 }
 
 pub(super) fn share(finding: &Finding<'_>, part: u64, all: u64, fate: Fate) -> String {
@@ -284,6 +314,12 @@ pub(crate) fn effect(
     }
     if let stuck @ 1.. = sum(|all| all.stuck) {
         parts.push(format!("has {}", counted(stuck, "stuck request")));
+    }
+    let queues = calls.iter().filter_map(|call| call.traffic.queue).filter(Queue::delays);
+    match queues.map(|queue| queue.wait_millis).max() {
+        Some(0) => parts.push("waits".to_owned()),
+        Some(wait) => parts.push(format!("waits {}", millis(wait))),
+        None => {}
     }
     for row in connections.iter().filter(|row| row.from == from && row.to == to).take(2) {
         let harmed =

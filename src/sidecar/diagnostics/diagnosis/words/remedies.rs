@@ -164,6 +164,14 @@ fn specific(finding: &Finding<'_>, view: View) -> Option<String> {
         {
             "compare port and path in `health_check` of the service with what its instances serve"
         }
+        Fact::Shortage(shortage) if shortage.has_instance => &format!(
+            "start more instances of `{}`, or raise its `concurrency.limit` if each can take more at once",
+            finding.service
+        ),
+        Fact::Shortage(_) => &format!(
+            "start an instance of `{}`; an autoscaler can do that when `outrigger_queue_waiting` is above 0",
+            finding.service
+        ),
         Fact::Failures(group) => setting(finding, group)?,
         Fact::Denial(denied) if denied.is_partial && denied.barrier != Barrier::ExternalAuthorization => {
             "compare the requests in `outrigger tap --recent --status 403` with the permissions in `outrigger intentions ls`"

@@ -161,6 +161,7 @@ fn hop(entry: &Entry, service: &str) -> RequestHop {
         mtls: entry.is_mutual,
         duration_ms: millis(entry.started, entry.ended),
         send_ms: millis(entry.started, sent),
+        queue_ms: entry.queued.as_micros() as f64 / 1e3,
         wait_ms: millis(sent, entry.answered),
         body_ms: millis(entry.answered, entry.ended),
         connection: entry.transfer.as_ref().map(|transfer| ConnectionHop {

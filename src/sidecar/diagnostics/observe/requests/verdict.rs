@@ -72,6 +72,9 @@ fn why(hop: &RequestHop) -> String {
         Some(attempt) => attempt.node.clone().unwrap_or_else(|| format!("{to} at {}", attempt.endpoint)),
         None => to.clone(),
     };
+    if let Some(text) = why_queued(hop, &target) {
+        return text;
+    }
     let (waited, address) = (format_millis(hop.wait_ms), last.map_or("", |attempt| &attempt.endpoint));
     let answer = hop.grpc_status.clone().unwrap_or_else(|| status.to_string());
     match (hop.reason.as_deref().unwrap_or_default(), hop.failed_at.as_deref().unwrap_or_default()) {
@@ -129,6 +132,31 @@ fn why(hop: &RequestHop) -> String {
     }
 }
 
+/// The reason for a request that the queue has rejected, or that has spent most of its time there.
+fn why_queued(hop: &RequestHop, target: &str) -> Option<String> {
+    let (to, work) = (&hop.to, hop.wait_ms + hop.body_ms);
+    let (queued, worked) = (format_millis(hop.queue_ms), format_millis(work));
+    // A request that ends in the queue has next to no time after it.
+    let outcome = |ending: &str| match work < 1.0 {
+        true => format!("{ending} after {queued} in the queue for `{to}`"),
+        false => format!("{ending} after {queued} in the queue for `{to}` and {worked} at {target}"),
+    };
+    Some(match hop.reason.as_deref().unwrap_or_default() {
+        "queue_full" => format!("the queue for `{to}` was full; it needs more instances"),
+        reason @ ("queue_overload" | "queue_timeout") => {
+            format!("it got no slot of `{to}` in {queued} ({reason}); the service needs more instances")
+        }
+        _ if hop.queue_ms <= work => return None,
+        "" if !has_failed(hop) => {
+            format!("it waited {queued} in the queue for `{to}`; then {target} worked {worked}")
+        }
+        "no_endpoint" => format!("`{to}` still had no instance after {queued}"),
+        "downstream_closed" => outcome("the caller gave up"),
+        "request_timeout" | "callers_deadline" => outcome("its time was over"),
+        _ => return None,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
@@ -156,6 +184,25 @@ mod tests {
             verdict(&chain),
             "the request failed at n1: the application took 900ms; the timer at n0 fired: t"
         );
+    }
+
+    #[test]
+    fn time_in_the_queue_is_not_blamed_on_the_instance() {
+        let judged = |reason: Option<&str>, status: u16, wait_ms: u32| {
+            let hop = json!({
+                "to": "pay", "status": status, "reason": reason, "queue_ms": 900, "wait_ms": wait_ms,
+                "attempts": if wait_ms > 0 { json!([{ "node": "pay-1" }]) } else { json!([]) },
+            });
+            why(&serde_json::from_value(hop).unwrap())
+        };
+        assert_eq!(judged(None, 200, 200), "it waited 900ms in the queue for `pay`; then pay-1 worked 200ms");
+        assert_eq!(judged(None, 200, 950), "pay-1 took 950ms");
+        assert_eq!(
+            judged(Some("downstream_closed"), 0, 0),
+            "the caller gave up after 900ms in the queue for `pay`"
+        );
+        assert_eq!(judged(Some("no_endpoint"), 503, 0), "`pay` still had no instance after 900ms");
+        assert!(judged(Some("queue_overload"), 503, 0).starts_with("it got no slot of `pay` in 900ms"));
     }
 
     #[test]

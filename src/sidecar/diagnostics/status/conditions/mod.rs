@@ -3,6 +3,7 @@
 
 mod addresses;
 mod application;
+mod backlog;
 mod collect;
 mod disk;
 mod failures;

@@ -89,6 +89,7 @@ impl RecentCalls {
     fn has_new_calls(&self, cluster: &Cluster) -> bool {
         self.of(&cluster.params.name).ended != ended_requests(cluster)
             || cluster.endpoints.iter().any(|endpoint| endpoint.live.in_flight() > 0)
+            || cluster.live.queue().is_some_and(|queue| queue.waiting > 0)
     }
 
     fn of(&self, service: &str) -> Calls {

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use rustc_hash::FxHashMap;
 
-use super::streak::Streak;
+use super::{backlog::Backlog, streak::Streak};
 use crate::diagnosis::{detect::MIN_FAILURES, observations::Traffic};
 use outrigger_api::sidecar::RequestCounts;
 use outrigger_policy::classify::Outcome;
@@ -53,6 +53,8 @@ pub(super) struct Trend {
     lasting: Option<RequestCounts>,
     /// Whether cancelled requests are part of `streak`. For a service with endpoints, `trouble` judges those.
     is_by_address: bool,
+    /// Created at the first wait.
+    backlog: Option<Box<Backlog>>,
 }
 
 /// Attempts, and how many of them failed.
@@ -142,7 +144,15 @@ impl Trend {
             *self = Self { built_at, since: built_at, ..Self::default() };
         }
         let median = cluster.live.latency(50, now).map(|latency| latency.as_secs_f64());
-        self.update(Counts::of(cluster), median, now);
+        let counts = Counts::of(cluster);
+        if let Some(reading) = cluster.live.queue() {
+            let [before, requests] =
+                [self.counts[0], counts].map(|counts| counts.results.into_iter().fold(0, u32::wrapping_add));
+            self.backlog
+                .get_or_insert_with(|| Box::new(Backlog::new(before, now)))
+                .update(reading, requests, now);
+        }
+        self.update(counts, median, now);
     }
 
     fn update(&mut self, counts: Counts, median: Option<f64>, now: Mono) {
@@ -195,6 +205,7 @@ impl Trend {
             cancelled_attempts: now.cancelled.saturating_sub(before.cancelled),
             broken_off: now.broken_off.saturating_sub(before.broken_off).min(attempts),
             slowness: self.slowness(),
+            queue: self.backlog.as_ref().and_then(|backlog| backlog.queue()),
         }
     }
 

@@ -12,7 +12,8 @@ import { callId, mergeRows, sum } from "./calls.js";
 /** How long samples and idle calls are kept. Rare calls would otherwise come and go. */
 const MEMORY_MS = 120_000;
 const CLOSED = { open: 0, bytes_in_per_second: 0, bytes_out_per_second: 0 };
-const IDLE = { ...CLOSED, rate: 0, requests: 0, failed: 0, denied: 0, p50_ms: null, p99_ms: null, reason: null };
+const UNTIMED = { p50_ms: null, p99_ms: null, mean_queue_ms: null, mean_work_ms: null };
+const IDLE = { ...CLOSED, ...UNTIMED, rate: 0, requests: 0, failed: 0, denied: 0, reason: null };
 const TRAFFIC = "/v1/mesh/traffic?by=service";
 
 /**

@@ -3,7 +3,7 @@
 import { h } from "../core/dom.js";
 import { linkHere, param } from "../core/location.js";
 import { joinCalls, sum } from "../model/calls.js";
-import { count, latency, rate } from "../model/format.js";
+import { count, latency, number, rate } from "../model/format.js";
 import { healthSummary, serviceState, stateRank, toneOf } from "../model/health.js";
 import { pollMesh, pollTraffic } from "../model/mesh.js";
 import { card, split } from "../parts/boxes.js";
@@ -23,7 +23,7 @@ export function servicesPage() {
     error && failure(error, Boolean(data)),
     unanswered(mesh.unanswered),
     split(
-      card("All services", filterBox("Filter services"), serviceTable(mesh.services, traffic, selected)),
+      card("All services", filterBox("Filter services"), serviceTable(mesh.services, data, selected)),
       selected && servicePanel(mesh, joinCalls(traffic, mesh.causes), selected),
     ),
   ]);
@@ -31,11 +31,12 @@ export function servicesPage() {
 
 /**
  * @param {Api.ServiceStatus[]} services
- * @param {Api.TrafficRow[]} traffic
+ * @param {Api.Traffic | undefined} traffic
  * @param {string} selected
  */
 function serviceTable(services, traffic, selected) {
-  const incoming = Map.groupBy(traffic, ({ to }) => to);
+  const incoming = Map.groupBy(traffic?.items ?? [], ({ to }) => to);
+  const waiting = new Map(traffic?.queues.map((queue) => [queue.service, queue.waiting]));
   const rows = filtered(services, ({ name, instances }) => [
     name,
     ...instances.flatMap((one) => [one.name, one.address, one.state]),
@@ -66,6 +67,12 @@ function serviceTable(services, traffic, selected) {
       { title: "Instances", kind: "long", cell: ({ instances }) => [dots(instances), !selected && reasons(instances)] },
       { title: "Rate", kind: "number", cell: (row) => row.requests && rate(row.rate), sort: (row) => row.rate },
       { title: "Success", kind: "number", cell: success, sort: (row) => 1 - row.failed / (row.requests || 1) },
+      waiting.size > 0 && {
+        title: "Waiting",
+        kind: "number",
+        cell: ({ name }) => number(waiting.get(name) ?? 0),
+        sort: ({ name }) => waiting.get(name) ?? 0,
+      },
       !selected && {
         title: "Highest p99",
         kind: "number",

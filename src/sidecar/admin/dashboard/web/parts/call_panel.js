@@ -14,7 +14,7 @@ import { requestTable } from "./request_list.js";
 import { loaded, notice } from "./states.js";
 import { table } from "./table.js";
 import { operatorPrompt } from "./tokens.js";
-import { success, throughput, trafficColumns } from "./traffic.js";
+import { queueing, success, throughput, trafficColumns } from "./traffic.js";
 
 /** @import { Polled } from "../core/poll.js" */
 /** @import { Call } from "../model/calls.js" */
@@ -39,6 +39,7 @@ export function callPanel(mesh, calls, call) {
         [traffic.tcp ? "Connections" : "Rate"]: rate(traffic.rate),
         Success: success(traffic),
         p99: latency(traffic.p99_ms),
+        ...(queueing(traffic) ? { "On average": queueing(traffic) } : {}),
         ...(throughput(traffic) ? { Open: number(traffic.open), Bytes: throughput(traffic) } : {}),
         "Mutual TLS": traffic.mtls ? "yes" : "no",
       }),
@@ -73,6 +74,7 @@ function instanceTable({ from, to }) {
       [
         row.route && `route ${row.route}`,
         row.port && `port ${row.port}`,
+        queueing(row),
         throughput(row),
         row.reason && reasonText(row.reason),
       ]

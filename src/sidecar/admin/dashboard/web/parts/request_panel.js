@@ -14,6 +14,8 @@ import { operatorPrompt } from "./tokens.js";
 
 /** @import { Polled } from "../core/poll.js" */
 
+const PHASES = { queue: "in the queue", send: "until sent", wait: "for the response", body: "body" };
+
 /**
  * @param {string} id
  * @param {Api.RequestHop[]} tapped Shown if no sidecar has kept the request.
@@ -47,7 +49,7 @@ function hopList(hops) {
   if (!hops.length)
     return empty("search", "This request was not found", "Sidecars keep only their latest failed and slow requests.");
   const longest = Math.max(...hops.map(({ hop }) => hop.duration_ms));
-  const phases = Object.entries({ send: "until sent", wait: "waiting", body: "body" });
+  const phases = Object.entries(PHASES).filter(([name]) => name !== "queue" || hops.some(({ hop }) => hop.queue_ms));
   return [
     h(
       "ol.tree",
@@ -72,6 +74,7 @@ function hopItem({ hop, depth, is_cause, is_inferred }, longest) {
     callName(hop),
     hop.route && `route ${hop.route}`,
     hop.rule && `rule ${hop.rule}`,
+    hop.queue_ms > 0 && `${latency(hop.queue_ms)} in the queue`,
     hop.mtls && "mutual TLS",
     is_inferred && "linked by time only",
   ];
@@ -80,7 +83,14 @@ function hopItem({ hop, depth, is_cause, is_inferred }, longest) {
     hop.timer && `${hop.timer} ran out`,
     hop.not_retried && `not retried: ${reasonText(hop.not_retried)}`,
   ];
-  const times = `${latency(hop.send_ms)} until sent, ${latency(hop.wait_ms)} waiting, ${latency(hop.body_ms)} body`;
+  /** @type {[keyof PHASES, number][]} */
+  const parts = [
+    ["send", hop.send_ms - hop.queue_ms],
+    ["wait", hop.wait_ms],
+    ["body", hop.body_ms],
+  ];
+  if (hop.queue_ms) parts.unshift(["queue", hop.queue_ms]);
+  const times = parts.map(([name, ms]) => `${latency(ms)} ${PHASES[name]}`).join(", ");
   return h(
     "li",
     { class: is_cause && "bad", "aria-level": depth + 1, style: { marginLeft: `${Math.min(depth, 8) * 12}px` } },
@@ -92,18 +102,7 @@ function hopItem({ hop, depth, is_cause, is_inferred }, longest) {
       statusBadge(hop),
       is_cause && badge("cause", "bad"),
       h("span.end", {}, latency(hop.duration_ms)),
-      h(
-        "div.timing",
-        { role: "img", title: times, "aria-label": times },
-        bar(
-          [
-            ["send", hop.send_ms],
-            ["wait", hop.wait_ms],
-            ["body", hop.body_ms],
-          ],
-          longest,
-        ),
-      ),
+      h("div.timing", { role: "img", title: times, "aria-label": times }, bar(parts, longest)),
     ),
     h("p.mono", {}, `${hop.method} ${hop.host}${subject(hop)}`),
     aside(details.filter(Boolean).join(" · ")),

@@ -28,6 +28,15 @@ export function throughput({ tcp, open, bytes_in_per_second, bytes_out_per_secon
 }
 
 /**
+ * How the time of a row divides; empty if none of its requests has waited for a slot.
+ * @param {Api.TrafficRow} row
+ */
+export function queueing({ mean_queue_ms, mean_work_ms }) {
+  if (typeof mean_queue_ms !== "number") return "";
+  return `${latency(mean_queue_ms)} in the queue${mean_work_ms ? `, ${latency(mean_work_ms)} of work` : ""}`;
+}
+
+/**
  * @template T
  * @param {(row: T) => Api.TrafficRow | undefined} trafficOf
  * @returns {Column<T>[]}
@@ -85,7 +94,11 @@ export function callTable(name, calls) {
   /** @param {Call} call */
   const cell = ({ from, to, traffic, effect }) => [
     h("a", { href: selectionLink({ from, to }) }, callName({ from, to })),
-    aside(traffic?.reason ? reasonText(traffic.reason) : (effect ?? (traffic && throughput(traffic)))),
+    aside(
+      traffic?.reason
+        ? reasonText(traffic.reason)
+        : (effect ?? (traffic && (queueing(traffic) || throughput(traffic)))),
+    ),
   ];
   return table(name, rows, { key: ({ id }) => id, none: "No calls seen.", first: 15 }, [
     { title: "Call", kind: "long", cell, sort: callName },

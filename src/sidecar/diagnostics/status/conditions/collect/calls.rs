@@ -101,7 +101,7 @@ impl Collector<'_> {
         let is_well = |endpoint: &Arc<Endpoint>| {
             self.outage(endpoint, &traffic).is_none() && self.trouble(endpoint).is_none()
         };
-        let has_calls = traffic.requests.total > 0 || traffic.attempts > 0;
+        let has_calls = traffic.requests.total > 0 || traffic.attempts > 0 || traffic.queue.is_some();
         !has_calls && !cluster.endpoints.is_empty() && cluster.endpoints.iter().all(is_well)
     }
 
@@ -134,6 +134,7 @@ impl Collector<'_> {
             service: params.name.to_string(),
             source,
             endpoint_count: cluster.endpoints.len(),
+            may_be_off: !params.wait_for_instance.is_zero(),
             endpoints: endpoints.collect(),
             check_port: params.health_check.as_ref().and_then(|check| check.port),
             traffic,
