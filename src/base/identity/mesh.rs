@@ -50,6 +50,8 @@ pub enum Alpn {
     Check,
     /// HTTP/2 in which a head may be a block at the start of its stream's data (`proxy/message/http2/field_block.rs`).
     Blocks,
+    /// Questions about the load of the application, and offers of requests (`policy/queue/wire.rs`).
+    Queue,
 }
 
 impl Alpn {
@@ -64,12 +66,21 @@ impl Alpn {
             Self::Stream => b"outrigger/stream",
             Self::Check => b"outrigger/check",
             Self::Blocks => b"outrigger/blocks",
+            Self::Queue => b"outrigger/queue",
         }
     }
 
     /// All protocols, in the order of their declaration.
-    const ALL: [Self; 7] =
-        [Self::Http1, Self::Http2, Self::Bytes, Self::Tunnel, Self::Stream, Self::Check, Self::Blocks];
+    const ALL: [Self; 8] = [
+        Self::Http1,
+        Self::Http2,
+        Self::Bytes,
+        Self::Tunnel,
+        Self::Stream,
+        Self::Check,
+        Self::Blocks,
+        Self::Queue,
+    ];
 
     /// Returns the negotiated protocol; `None` if there is none, or an unknown one.
     pub fn negotiated(protocol: Option<&[u8]>) -> Option<Self> {
@@ -83,7 +94,8 @@ impl Alpn {
             Self::Http1 | Self::Http2 | Self::Bytes => &[],
             Self::Tunnel => &[Self::Http1],
             Self::Stream => &[Self::Bytes],
-            Self::Blocks => &[Self::Http2],
+            Self::Blocks | Self::Queue => &[Self::Http2],
+
             Self::Check => &[Self::Http1, Self::Http2, Self::Bytes],
         }
     }
@@ -284,6 +296,7 @@ impl MeshTls {
                 ClientVerifier { material: Arc::clone(&material), accepts_federated, is_mandatory: true };
             let resolver = CertResolver { material: Arc::clone(&material), names: server_names(&own) };
             let alpn = [
+                Alpn::Queue,
                 Alpn::Tunnel,
                 Alpn::Stream,
                 Alpn::Check,

@@ -46,6 +46,6 @@ pub use read_ahead::{BULK_IO_SIZE, ReadAhead};
 pub use route::arrival_filters;
 pub use sock_diag::{SockDiag, SocketOwner};
 pub use source::{SourceProblem, dial_as_caller, is_closed_for, source_problem};
-pub use stream::Stream;
+pub use stream::{Stream, has_peer_closed};
 pub use syn_gate::{HeldSyn, SynGate};
 pub use unix::{SocketFile, UnixError, bind_unix};

@@ -113,6 +113,14 @@ impl Stream {
     }
 }
 
+/// Whether the peer has closed its sending direction or reset the connection, also behind data that was not read yet. One
+/// system call.
+pub fn has_peer_closed(socket: &TcpStream) -> bool {
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
+    poll(&mut [PollFd::new(socket, PollFlags::RDHUP)], Some(&Timespec::default()))
+        .is_ok_and(|ready| ready > 0)
+}
+
 impl AsyncRead for Stream {
     #[inline]
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {

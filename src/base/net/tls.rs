@@ -275,7 +275,9 @@ pub async fn connect_onward(
     unexpired_facts(peer_certificate(session)?)?;
     match Alpn::negotiated(session.alpn_protocol()) {
         Some(Alpn::Tunnel) => Ok(Some(Stream::tls(connected.into()))),
-        Some(Alpn::Http1 | Alpn::Http2 | Alpn::Bytes | Alpn::Stream | Alpn::Check | Alpn::Blocks) => Ok(None),
+        Some(
+            Alpn::Http1 | Alpn::Http2 | Alpn::Bytes | Alpn::Stream | Alpn::Check | Alpn::Blocks | Alpn::Queue,
+        ) => Ok(None),
         None => Err(TlsError::no_alpn()),
     }
 }

@@ -59,6 +59,12 @@ pub struct Gradient2 {
 }
 
 impl ConcurrencyParams {
+    /// Returns how many connections the application gets.
+    pub fn max_connections(&self) -> u32 {
+        let learned = (self.mode == ConcurrencyMode::Enforce).then_some(self.max);
+        self.limit.or(learned).unwrap_or(u32::MAX)
+    }
+
     /// Returns the initial limit. It is rather high: a limit that is too high only learns more slowly, one that is too
     /// low rejects requests that could be served.
     pub fn initial(&self) -> u32 {

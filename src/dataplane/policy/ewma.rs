@@ -57,9 +57,6 @@ pub struct TrackRecord {
     newest_answered: Time,
     newest_was_prompt: AtomicBool,
     last_started: Time,
-    /// The number of the last attempt, and that of the one that began at `newest_answered`. Both wrap.
-    begun: AtomicU32,
-    passed: AtomicU32,
     /// Attempts that began after the last answer, and wait or were given up.
     unanswered: AtomicU32,
     /// Those among them that the service usually answers promptly.
@@ -87,13 +84,12 @@ pub struct Attempt {
     pub started: Mono,
     /// Whether the service usually answers such a request promptly.
     pub is_usual: bool,
-    number: u32,
 }
 
 impl Attempt {
     /// An attempt that the record does not wait for.
     pub const fn untracked(started: Mono) -> Self {
-        Self { started, is_usual: false, number: 0 }
+        Self { started, is_usual: false }
     }
 }
 
@@ -115,7 +111,7 @@ pub struct Standing {
     pub best: f32,
     /// Its mean latency in seconds; infinite if it is not known.
     pub mean: f32,
-    /// At least 1. Grows with its unanswered attempts and with the doubts about it.
+    /// At least 1. Grows with the doubts about it.
     pub burden: f32,
 }
 
@@ -126,10 +122,15 @@ impl Standing {
         Self { best: latency, mean: latency, burden: 1.0 }
     }
 
-    /// Returns the cost of one more request beside `other`, at least 1. A service with both fast and slow requests has
-    /// a high mean at every endpoint, so that none of them looks slow.
+    /// Returns the cost of one more request beside `other` if both are idle, at least 1.
     pub fn cost_beside(&self, other: &Self) -> f32 {
-        ((self.best + NOISE) / (TOLERANCE * (other.mean + NOISE))).max(1.0) * self.burden
+        self.slowness_beside(other) * self.burden
+    }
+
+    /// The part of that cost that is due to its latency. A service with both fast and slow requests has a high mean at every
+    /// endpoint, so that none of them looks slow.
+    pub(crate) fn slowness_beside(&self, other: &Self) -> f32 {
+        ((self.best + NOISE) / (TOLERANCE * (other.mean + NOISE))).max(1.0)
     }
 }
 
@@ -144,16 +145,11 @@ impl TrackRecord {
             add(&self.unanswered_usual, 1);
         }
         self.last_started.set(started);
-        let number = self.begun.load(Relaxed).wrapping_add(1);
-        self.begun.store(number, Relaxed);
-        Attempt { started, is_usual, number }
+        Attempt { started, is_usual }
     }
 
     /// An attempt has ended in a way that shows neither an answer nor silence.
-    pub fn withdraw(&self, Attempt { started, is_usual, .. }: Attempt) {
-        if started >= self.newest_answered.get() && self.waiting() > 0 {
-            self.passed.store(self.passed.load(Relaxed).wrapping_add(1), Relaxed);
-        }
+    pub fn withdraw(&self, Attempt { started, is_usual }: Attempt) {
         if started >= self.silent_since.get() {
             add(&self.unanswered, -1);
             add(&self.unanswered_usual, -i32::from(is_usual));
@@ -169,7 +165,7 @@ impl TrackRecord {
 
     /// An attempt is answered.
     #[inline]
-    pub fn answer(&self, Attempt { started, number, .. }: Attempt, now: Mono) -> Pace {
+    pub fn answer(&self, Attempt { started, .. }: Attempt, now: Mono) -> Pace {
         let (latency, is_overtaken) = (now.since(started), started < self.newest_answered.get());
         let pace = match (latency < PROMPT, is_overtaken && self.newest_was_prompt.load(Relaxed)) {
             (true, _) => Pace::Prompt,
@@ -188,7 +184,6 @@ impl TrackRecord {
         // If a later attempt was answered sooner, this request is slow and not the endpoint.
         if !is_overtaken {
             self.newest_answered.set(started);
-            self.passed.store(number, Relaxed);
             self.newest_was_prompt.store(pace == Pace::Prompt, Relaxed);
             self.best.set(latency.min(2.0 * (self.best.get() + NOISE)));
             self.measured_at.set(now);
@@ -305,26 +300,19 @@ impl TrackRecord {
     /// Returns the endpoint as the load balancer sees it at `now`.
     #[inline]
     pub fn standing(&self, now: Mono) -> Standing {
-        let fading = decay(now.since(self.last_started.get().max(self.failed_at.get())), DOUBT_DECAY);
-        let load = 1.0 + self.waiting() as f32 * fading;
-        let doubt = (1_u32 << (2 * self.doubt(now))) as f32 * fading;
+        let fading = || decay(now.since(self.last_started.get().max(self.failed_at.get())), DOUBT_DECAY);
+        let doubt = self.doubt(now);
         let mean = self.mean.get();
         Standing {
             best: self.best.get() * decay(now.since(self.measured_at.get()), LATENCY_DECAY),
             mean: if mean > 0.0 { mean } else { f32::INFINITY },
-            burden: load.max(doubt),
+            burden: if doubt == 0 { 1.0 } else { ((1_u32 << (2 * doubt)) as f32 * fading()).max(1.0) },
         }
     }
 
     /// Returns the mean latency; `None` before the first answer.
     pub fn mean(&self) -> Option<Duration> {
         Some(self.mean.get()).filter(|mean| *mean > 0.0).map(Duration::from_secs_f32)
-    }
-
-    /// Attempts that no later one has overtaken. Long polls and open streams are therefore no load.
-    #[inline]
-    fn waiting(&self) -> u32 {
-        (self.begun.load(Relaxed).wrapping_sub(self.passed.load(Relaxed)) as i32).max(0).unsigned_abs()
     }
 
     #[inline]

@@ -43,6 +43,19 @@ pub struct RequestKind {
 struct Key(u32);
 
 impl RequestKind {
+    /// The kind of all TCP connections and uploads.
+    pub const CONNECTION: Self = Self::from_key(1);
+
+    /// Returns the kind that has this [`Self::key`].
+    pub(crate) const fn from_key(key: u32) -> Self {
+        Self { exact: Key(key), parent: None }
+    }
+
+    /// A number that differs between kinds.
+    pub(crate) const fn key(self) -> u32 {
+        self.exact.0
+    }
+
     /// Returns the kind of a request.
     #[inline]
     pub fn of(method: &Method, target: &Uri) -> Self {

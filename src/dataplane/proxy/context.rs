@@ -14,6 +14,7 @@ pub(super) mod pressure;
 pub(super) mod resolved;
 pub(super) mod run_claims;
 pub(super) mod security;
+pub(super) mod slots;
 pub(super) mod sweeper;
 
 use std::{

@@ -10,6 +10,7 @@ use outrigger_policy::{
     breaker::{Admit, Ticket},
     classify::{Outcome, Sample},
     ewma::Attempt,
+    load::Generation,
     usual::RequestKind,
 };
 use outrigger_rt::clock;
@@ -27,6 +28,7 @@ pub struct Admission {
     /// Returned to the circuit breaker with the outcome, or without one after a cancellation.
     ticket: Option<Ticket>,
     attempt: Attempt,
+    generation: Generation,
     phase: Phase,
     /// The request, if its latency says something about the endpoint. That of an upload is its client's.
     timed: Option<RequestKind>,
@@ -80,9 +82,18 @@ impl Endpoint {
 impl Admission {
     fn new(endpoint: Arc<Endpoint>, ticket: Option<Ticket>, now: Mono) -> Self {
         endpoint.cluster.mark_used();
-        endpoint.live.begin_request();
+        let generation = endpoint.live.open_requests().begin(now);
         let attempt = Attempt::untracked(now);
-        Self { endpoint, ticket, attempt, phase: Phase::Admitted, timed: None, status: 0, head_at: now }
+        Self {
+            endpoint,
+            ticket,
+            attempt,
+            generation,
+            phase: Phase::Admitted,
+            timed: None,
+            status: 0,
+            head_at: now,
+        }
     }
 
     /// The endpoint of this attempt.
@@ -127,7 +138,11 @@ impl Admission {
     /// Records the outcome of a response that has ended. `now` may lag by the tick of a coarse clock.
     #[inline]
     pub fn on_end(&mut self, outcome: Outcome, now: Mono) {
-        self.settle(outcome, None, now.max(self.head_at));
+        let now = now.max(self.head_at);
+        if outcome == Outcome::Success && self.phase != Phase::Settled {
+            self.note_job(now);
+        }
+        self.settle(outcome, None, now);
     }
 
     /// Records that the endpoint did not finish its response. Returns whether that is the outcome of the attempt.
@@ -168,7 +183,6 @@ impl Admission {
     pub fn on_connected(&mut self, now: Mono) {
         self.endpoint.live.track_record().answer(self.attempt, now);
         self.settle(Outcome::Success, None, now);
-        self.endpoint.live.begin_connection();
         self.phase = Phase::Connected;
     }
 
@@ -178,6 +192,18 @@ impl Admission {
         if self.timed.take().is_some() {
             self.endpoint.live.track_record().withdraw(self.attempt);
         }
+    }
+
+    /// Ends an attempt that was not made, or that the sidecar of the endpoint has declined. It counts nowhere.
+    pub fn forget(mut self, now: Mono) {
+        self.end_wait(WaitEnd::Unrelated, now);
+        if self.timed.is_some() {
+            self.endpoint.live.track_record().withdraw(self.attempt);
+        }
+        if let Some(ticket) = self.ticket.take() {
+            self.endpoint.live.breaker().cancel(ticket);
+        }
+        self.phase = Phase::Settled;
     }
 
     /// Ends an attempt whose client has left while the endpoint owed a part of the announced length.
@@ -192,6 +218,14 @@ impl Admission {
 
     fn waits(&self) -> &Waits {
         self.endpoint.live.waits()
+    }
+
+    /// Records how long the endpoint has worked for an attempt that did not fail.
+    #[inline]
+    fn note_job(&self, now: Mono) {
+        let took = now.since(self.attempt.started);
+        self.endpoint.live.open_requests().note_success(took, now);
+        self.endpoint.cluster.observe_job(self.timed.unwrap_or(RequestKind::CONNECTION), took);
     }
 
     /// One unfinished response may be the fault of its request.
@@ -272,6 +306,7 @@ impl Admission {
     fn abandon(&mut self) {
         let now = clock::now();
         if self.phase == Phase::Flowing || self.status >= 400 {
+            self.note_job(now);
             return self.settle(Outcome::Success, None, now);
         }
         self.end_wait(WaitEnd::GivenUp, now);
@@ -289,9 +324,9 @@ impl Drop for Admission {
     fn drop(&mut self) {
         match self.phase {
             Phase::Settled => {}
-            Phase::Connected => self.endpoint.live.end_connection(),
+            Phase::Connected => self.note_job(clock::now()),
             _ => self.abandon(),
         }
-        self.endpoint.live.end_request();
+        self.endpoint.live.open_requests().end(self.generation);
     }
 }

@@ -15,7 +15,7 @@ use super::{
     cluster_live::{ActiveRequest, ClusterLive},
     waiting::{QueueLive, Waiting},
 };
-use outrigger_policy::{affinity::SessionId, balance::Candidate as _, ewma::Caution};
+use outrigger_policy::{affinity::SessionId, balance::Candidate as _, ewma::Caution, load::Length};
 use outrigger_telemetry::metrics::ClusterMetrics;
 use outrigger_types::{EndpointAddress, EndpointState, Mono, Tags};
 
@@ -86,16 +86,16 @@ impl Cluster {
         now: Mono,
         rng: &mut fastrand::Rng,
     ) -> Option<(usize, Admission)> {
-        self.admit_if(selection, tried, key, now, rng, |_| true)
+        self.admit_if(selection, tried, (key, Length::Long), now, rng, |_| true)
     }
 
-    /// Like [`Self::admit`], but passes over a few endpoints that `accepts` rejects.
+    /// Like [`Self::admit`] for a request whose length is known, but passes over a few endpoints that `accepts` rejects.
     #[must_use]
     pub fn admit_if(
         &self,
         selection: SelectionId,
         tried: &[usize],
-        key: Option<u64>,
+        key: (Option<u64>, Length),
         now: Mono,
         rng: &mut fastrand::Rng,
         accepts: impl Fn(&Endpoint) -> bool,
@@ -104,7 +104,7 @@ impl Cluster {
         let tried = &tried[..tried.len().min(MAX_TRIED)];
         excluded[..tried.len()].copy_from_slice(tried);
         for count in tried.len()..tried.len() + MAX_PROBE_RACES {
-            let index = self.pick(selection, &excluded[..count], key, now, rng)?;
+            let index = self.selection(selection).pick(&excluded[..count], key, now, rng)?;
             let endpoint = &self.endpoints[index];
             if accepts(endpoint)
                 && let Some(admission) = endpoint.admit(now)
@@ -175,7 +175,7 @@ impl Cluster {
         now: Mono,
         rng: &mut fastrand::Rng,
     ) -> Option<usize> {
-        self.selection(selection).pick(tried, key, now, rng)
+        self.selection(selection).pick(tried, (key, Length::Long), now, rng)
     }
 
     /// Index of the endpoint of `selection` that holds the session of a client, unless it is unhealthy, unreachable or down.
@@ -224,6 +224,12 @@ impl Cluster {
     #[inline]
     pub fn selection(&self, id: SelectionId) -> &Selection {
         self.selections.get(id.0).unwrap_or(&self.selections.0)
+    }
+
+    /// The selection that takes the place of `id` of the same service in an `earlier` snapshot; `None` if its route is gone.
+    pub fn same_selection(&self, earlier: &Self, id: SelectionId) -> Option<SelectionId> {
+        let wanted = earlier.selection(id);
+        self.selections.iter().position(|selection| selection.is_like(wanted)).map(SelectionId)
     }
 
     /// Whether any endpoint of `selection` accepts requests at `now`.

@@ -11,6 +11,8 @@ use std::{
 use super::waiting::{QueueLive, QueueReading};
 use outrigger_policy::{
     latency::Latencies,
+    load::JobTimes,
+    queue::Asking,
     retry::RetryBudget,
     usual::{Pace, RequestKind, UsualRequests},
 };
@@ -37,6 +39,8 @@ pub struct ClusterLive {
     answers: OnceLock<Box<Answers>>,
     /// Created at the first wait.
     pub(super) queue: OnceLock<Arc<QueueLive>>,
+    /// Set for the local application.
+    pub(super) instance: OnceLock<Box<super::instance::InstanceLive>>,
     /// When the service was first configured or discovered.
     known_since: Mono,
     /// When this state was created.
@@ -50,6 +54,8 @@ pub struct ClusterLive {
 struct Answers {
     latencies: Latencies,
     usual: UsualRequests,
+    jobs: JobTimes,
+    asking: Asking,
     /// The second of the last request that could have tested an endpoint without a risk for its client, plus one.
     last_testable: AtomicU64,
 }
@@ -160,6 +166,23 @@ impl ClusterLive {
 
     pub(super) fn observe_answer(&self, kind: RequestKind, pace: Pace) {
         self.answers().usual.observe(kind, pace);
+    }
+
+    /// How long such a request takes from its start to the end of its response; `None` before the first has ended.
+    #[inline]
+    pub fn job_time(&self, kind: RequestKind) -> Option<Duration> {
+        self.answers.get()?.jobs.usual(kind)
+    }
+
+    #[inline]
+    pub(super) fn observe_job(&self, kind: RequestKind, took: Duration) {
+        self.answers().jobs.observe(kind, took);
+    }
+
+    /// When requests ask its instances for their load.
+    #[inline]
+    pub fn asking(&self) -> &Asking {
+        &self.answers().asking
     }
 
     /// Records a request that could test an endpoint without a risk for its client.

@@ -5,7 +5,7 @@ use std::{
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{
-            AtomicBool, AtomicU8, AtomicU32, AtomicU64,
+            AtomicBool, AtomicU8, AtomicU64,
             Ordering::{Acquire, Relaxed, Release},
         },
     },
@@ -23,6 +23,7 @@ use outrigger_policy::{
     breaker::{Breaker, Transition},
     classify::Outcome,
     ewma::{Standing, TrackRecord},
+    load::{Length, OpenRequests},
     outlier::ConsecutiveParams,
     slow_start,
 };
@@ -66,9 +67,7 @@ pub struct EndpointLive {
     ejected_at: AtomicU64,
     /// Set when no snapshot contains the endpoint any more, so that pools close its connections.
     retired: AtomicBool,
-    in_flight: AtomicU32,
-    /// The TCP connections among them.
-    connections: AtomicU32,
+    open: OpenRequests,
     /// Attempts settled since the endpoint was discovered, by [`Outcome`].
     outcomes: [AtomicU64; Outcome::ALL.len()],
     track_record: TrackRecord,
@@ -208,7 +207,13 @@ impl EndpointLive {
 
     /// Requests in flight from this process to the endpoint.
     pub fn in_flight(&self) -> u32 {
-        self.in_flight.load(Relaxed)
+        self.open.load(Length::Long)
+    }
+
+    /// Counts them.
+    #[inline]
+    pub(super) fn open_requests(&self) -> &OpenRequests {
+        &self.open
     }
 
     /// Attempts that ended with `outcome`; a counter.
@@ -308,22 +313,6 @@ impl EndpointLive {
     /// Number of attempts that have ended, with any outcome.
     pub fn finished(&self) -> u64 {
         self.outcomes.iter().map(|count| count.load(Relaxed)).sum()
-    }
-
-    pub(super) fn begin_request(&self) {
-        self.in_flight.fetch_add(1, Relaxed);
-    }
-
-    pub(super) fn end_request(&self) {
-        self.in_flight.fetch_sub(1, Relaxed);
-    }
-
-    pub(super) fn begin_connection(&self) {
-        self.connections.fetch_add(1, Relaxed);
-    }
-
-    pub(super) fn end_connection(&self) {
-        self.connections.fetch_sub(1, Relaxed);
     }
 
     /// Records the outcome of an attempt. A response shows that the endpoint is reachable.
@@ -528,9 +517,12 @@ impl Candidate for Endpoint {
         self.live.in_flight()
     }
 
+    fn load(&self, length: Length) -> u32 {
+        self.live.open.load(length)
+    }
+
     fn standing(&self, now: Mono) -> Standing {
-        let standing = self.live.track_record.standing(now);
-        Standing { burden: standing.burden * (1.0 + self.live.connections.load(Relaxed) as f32), ..standing }
+        self.live.track_record.standing(now)
     }
 
     fn hash_identity(&self) -> &str {

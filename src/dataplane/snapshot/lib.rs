@@ -11,6 +11,7 @@ mod cluster_live;
 mod consecutive_failures;
 mod egress;
 mod endpoint;
+mod instance;
 mod kubernetes;
 mod limit_shares;
 mod limiter;
@@ -28,6 +29,7 @@ mod route;
 pub mod sampling;
 mod selection;
 mod sidecars;
+mod slots;
 mod startup_gate;
 mod upstream_tls;
 mod waiting;
@@ -59,6 +61,7 @@ pub use sidecars::{
     AcceptedPorts, Proof, Sidecar, SidecarLive, Sidecars, UnannouncedCall, UnannouncedCalls, Uncalled,
     Vacancy,
 };
+pub use slots::{Mailbox, Place, Slot, Slots};
 pub use startup_gate::StartupGate;
 pub use upstream_tls::{Onward, TlsEpoch, UpstreamTls};
 pub use waiting::{QueueReading, Waiting};

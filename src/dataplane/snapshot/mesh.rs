@@ -121,13 +121,11 @@ impl InboundApp {
         }
     }
 
-    /// Whether the application has `protocol: tcp`, and has not accepted the last connection. The mesh is told, because
-    /// callers without mutual TLS, and those of older releases, cannot learn it from their own connections.
+    /// Whether the application has not accepted the last connection. The mesh is told, because callers without mutual TLS, and
+    /// those of older releases, would lose requests and connections to find that out.
     #[must_use]
-    pub fn refuses_streams(&self) -> bool {
-        self.cluster.params.protocol == Protocol::Tcp
-            && !self.has_all_ports
-            && self.cluster.endpoints.iter().any(|endpoint| !endpoint.live.is_reachable())
+    pub fn refuses_connections(&self) -> bool {
+        !self.has_all_ports && self.cluster.endpoints.iter().any(|endpoint| !endpoint.live.is_reachable())
     }
 
     /// Whether raw connections may reach the application. False if every request must carry something, such as a token,

@@ -8,6 +8,7 @@ use std::sync::{
 use super::{ClusterParams, Endpoint};
 use outrigger_policy::{
     balance::Balancer,
+    load::Length,
     locality::{self, GroupState, LoadSplit, TOTAL_SHARE},
 };
 use outrigger_types::{Circuit, Mono, Tags};
@@ -57,14 +58,30 @@ impl Group {
         f64::from(self.share.load(Relaxed)) / f64::from(TOTAL_SHARE)
     }
 
-    fn pick(&self, tried: &[usize], key: Option<u64>, now: Mono, rng: &mut fastrand::Rng) -> Option<usize> {
+    /// Its endpoints.
+    pub fn endpoints(&self) -> &[Arc<Endpoint>] {
+        &self.endpoints
+    }
+
+    /// Their indices among all endpoints of the service.
+    pub fn indices(&self) -> impl Iterator<Item = usize> + Clone {
+        (0..self.endpoints.len()).map(|at| self.members.as_ref().map_or(at, |members| members[at]))
+    }
+
+    fn pick(
+        &self,
+        tried: &[usize],
+        key: (Option<u64>, Length),
+        now: Mono,
+        rng: &mut fastrand::Rng,
+    ) -> Option<usize> {
         let Some(members) = &self.members else {
-            return self.balancer.pick(&self.endpoints, tried, key, now, rng);
+            return self.balancer.pick_for(&self.endpoints, tried, key, now, rng);
         };
         let mut local_tried = [usize::MAX; MAX_EXCLUDED];
         let known = tried.iter().filter_map(|index| members.binary_search(index).ok());
         let count = local_tried.iter_mut().zip(known).map(|(slot, index)| *slot = index).count();
-        let picked = self.balancer.pick(&self.endpoints, &local_tried[..count], key, now, rng)?;
+        let picked = self.balancer.pick_for(&self.endpoints, &local_tried[..count], key, now, rng)?;
         members.get(picked).copied()
     }
 }
@@ -109,6 +126,11 @@ impl Selection {
         is_selected(endpoint, &self.tags, &self.without)
     }
 
+    /// Whether `other` selects by the same tags.
+    pub(super) fn is_like(&self, other: &Self) -> bool {
+        self.tags == other.tags && self.without == other.without
+    }
+
     /// Number of endpoints.
     pub fn len(&self) -> usize {
         self.members
@@ -144,14 +166,14 @@ impl Selection {
     pub(super) fn pick(
         &self,
         tried: &[usize],
-        key: Option<u64>,
+        key: (Option<u64>, Length),
         now: Mono,
         rng: &mut fastrand::Rng,
     ) -> Option<usize> {
         if let [only] = self.groups.as_slice() {
             return only.pick(tried, key, now, rng);
         }
-        let draw = match key {
+        let draw = match key.0 {
             // The balancer of the group uses the same key, so the choice of the group uses other bits of it.
             Some(key) => scale_to_share(key.wrapping_mul(0x9e37_79b9_7f4a_7c15)),
             None => rng.u32(0..TOTAL_SHARE),

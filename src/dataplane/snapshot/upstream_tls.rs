@@ -105,6 +105,23 @@ impl UpstreamTls {
         }
     }
 
+    /// Whether `endpoint` is an instance of the service with a sidecar, and not the one destination of a redirected connection.
+    #[inline]
+    pub fn has_sidecar(&self, endpoint: &EndpointAddress) -> bool {
+        !matches!(self, Self::Onward(_)) && self.is_mutual(endpoint)
+    }
+
+    /// The inbound listener of that sidecar, and what it has to prove.
+    pub fn sidecar(&self, endpoint: &EndpointAddress) -> Option<(EndpointAddress, &Arc<PeerTls>)> {
+        match (self, endpoint) {
+            (Self::Mesh(peer), _) => Some((endpoint.clone(), peer)),
+            (Self::Pods(pods), EndpointAddress::Tcp(address)) => {
+                pods.sidecars.get(address).map(|one| (EndpointAddress::Tcp(one.address), &one.tls))
+            }
+            _ => None,
+        }
+    }
+
     /// The way through the sidecars in front of `endpoint`, if it is the address of an application that has some.
     pub fn onward(&self, endpoint: &EndpointAddress) -> Option<Arc<Onward>> {
         match (self, endpoint) {

@@ -35,7 +35,7 @@ use outrigger_snapshot::{
 };
 use outrigger_telemetry::metrics::{
     ClusterMetrics, ConcurrencyMetrics, ExtAuthzMetrics, FaultMetrics, HttpMetrics, MirrorMetrics,
-    PassthroughMetrics, RateLimitMetrics, Registry, TcpMetrics,
+    PassthroughMetrics, RateLimitMetrics, Registry, SlotMetrics, TcpMetrics,
 };
 use outrigger_types::{Direction, EndpointAddress, Mono, Tags};
 
@@ -459,6 +459,8 @@ impl Builder<'_> {
     fn inbound(&mut self, clusters: &[Arc<Cluster>]) -> InboundApp {
         let local = &self.inputs.params.local;
         let cluster = Arc::new(self.cluster(&Arc::new(local.cluster()), &[], true));
+        let first_ticket = self.inputs.seed;
+        cluster.live.set_limit(local.concurrency.limit, || SlotMetrics::resolve(self.registry), first_ticket);
         let metrics = HttpMetrics::resolve(self.registry, Direction::Inbound, &local.name, INBOUND_ROUTE);
         let name: Arc<str> = INBOUND_ROUTE.into();
         let traffic = self.traffic(&name, Direction::Inbound, &local.traffic, &[], |_| None);

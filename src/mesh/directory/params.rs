@@ -161,6 +161,7 @@ impl LocalServiceParams {
             source: EndpointSource::Static(Vec::new()),
             protocol: Protocol::Auto,
             health_check: None,
+            limits: Limits { max_connections: u32::MAX, ..self.cluster().limits },
             // The right timeout of an unknown service is unknown, too.
             calls: CallParams::unlimited(self.retry()),
             ..self.cluster()
@@ -191,10 +192,10 @@ impl LocalServiceParams {
             calls: CallParams { timeout: self.timeout, ..CallParams::unlimited(self.retry()) },
             retry_budget: LOCAL_RETRY_BUDGET,
             limits: Limits {
-                // The listener limits the connections already.
                 max_requests: u32::MAX,
                 max_retries: u32::MAX,
-                max_connections: u32::MAX,
+                // An idle connection may hold a worker of the application. Otherwise the listener limits them already.
+                max_connections: self.concurrency.max_connections(),
                 max_pending_requests: u32::MAX,
                 queue_timeout: self.connect_timeout,
                 max_requests_per_connection: None,

@@ -254,7 +254,7 @@ impl FactSources {
         let snapshot = self.cell.load();
         let endpoint = snapshot.inbound.cluster.endpoints.first();
         let health = match endpoint.map(|endpoint| &endpoint.live) {
-            Some(live) if !live.is_healthy() || snapshot.inbound.refuses_streams() => Health::Unhealthy,
+            Some(live) if !live.is_healthy() || snapshot.inbound.refuses_connections() => Health::Unhealthy,
             Some(live) if live.is_checked() => Health::Healthy,
             Some(_) | None => Health::Unchecked,
         };

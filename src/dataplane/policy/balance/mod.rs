@@ -16,6 +16,7 @@ mod weighted;
 
 pub use hash::hash_key;
 pub(crate) use hash::{cookie, hash_bytes};
+pub use peak_ewma::Rival;
 
 use http::HeaderName;
 
@@ -23,7 +24,7 @@ use self::{
     maglev::MaglevTable, random::Weights, ring::Ring, round_robin::Cursor,
     slow_start_filter::with_slow_start, two_choices::FirstChoice, weighted::Schedule,
 };
-use super::ewma::Standing;
+use super::{ewma::Standing, load::Length};
 use outrigger_types::Mono;
 
 /// A load balancing policy with its parameters.
@@ -41,7 +42,7 @@ pub enum BalanceParams {
         /// one.
         full_scan: bool,
     },
-    /// Of two random endpoints, the one with the better latencies, and fewer unanswered attempts and failures.
+    /// The endpoint with the least load for its weight, its latencies and its failures.
     PeakEwma,
     /// Consistent hashing on a ring with 160 points per unit of weight.
     RingHash(Hashing),
@@ -98,7 +99,11 @@ pub trait Candidate {
     fn weight(&self) -> u32;
     /// Requests in flight from this process to the endpoint.
     fn in_flight(&self) -> u32;
-    /// Its latencies, unanswered attempts and failures at `now`.
+    /// Those among them that are in the way of a request of this length.
+    fn load(&self, _length: Length) -> u32 {
+        self.in_flight()
+    }
+    /// Its latencies and failures at `now`.
     fn standing(&self, now: Mono) -> Standing;
     /// Hash ring key, stable across processes and reloads (the node name, or the address).
     fn hash_identity(&self) -> &str;
@@ -120,6 +125,10 @@ impl<C: Candidate> Candidate for std::sync::Arc<C> {
 
     fn in_flight(&self) -> u32 {
         C::in_flight(self)
+    }
+
+    fn load(&self, length: Length) -> u32 {
+        C::load(self, length)
     }
 
     fn standing(&self, now: Mono) -> Standing {
@@ -204,6 +213,18 @@ impl Balancer {
         now: Mono,
         rng: &mut fastrand::Rng,
     ) -> Option<usize> {
+        self.pick_for(candidates, tried, (key, Length::Long), now, rng)
+    }
+
+    /// Like [`Self::pick`], for a request whose length is known.
+    pub fn pick_for<C: Candidate>(
+        &self,
+        candidates: &[C],
+        tried: &[usize],
+        (key, length): (Option<u64>, Length),
+        now: Mono,
+        rng: &mut fastrand::Rng,
+    ) -> Option<usize> {
         let choice = PickContext { candidates, tried, now };
         match &self.0 {
             Policy::RoundRobin(cursor) => {
@@ -215,7 +236,7 @@ impl Balancer {
             Policy::Random(weights) => with_slow_start(&choice, rng, |rng| weights.pick(&choice, rng)),
             Policy::LeastRequest { full_scan: false, first } => least_request::of_two(&choice, first, rng),
             Policy::LeastRequest { full_scan: true, first } => least_request::of_all(&choice, first, rng),
-            Policy::PeakEwma(first) => peak_ewma::pick(&choice, first, rng),
+            Policy::PeakEwma(first) => peak_ewma::pick(&choice, first, length, rng),
             Policy::Hashing { lookup, max_load_percent, fallback } => {
                 let Some(key) = key else { return fallback.pick(&choice, rng) };
                 let is_full = max_load_percent.map(|percent| bounded::is_full(&choice, percent));

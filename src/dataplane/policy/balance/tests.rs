@@ -25,7 +25,7 @@ impl Candidate for TestEndpoint {
     }
 
     fn standing(&self, _now: Mono) -> Standing {
-        Standing { burden: self.in_flight as f32 + 1.0, ..Standing::steady(self.latency) }
+        Standing::steady(self.latency)
     }
 
     fn hash_identity(&self) -> &str {
@@ -144,6 +144,17 @@ fn peak_ewma_avoids_a_heavy_endpoint_that_is_slow() {
     candidates[0].latency = 1.0;
     let shares = shares(&picks(&BalanceParams::PeakEwma, &candidates, 1, 1000), 3);
     assert!(shares[0] < 50, "{shares:?}");
+}
+
+#[test]
+fn peak_ewma_finds_the_one_idle_endpoint_and_keeps_weights_under_load() {
+    let mut candidates = endpoints(&[1; 50]);
+    candidates.iter_mut().skip(1).for_each(|candidate| candidate.in_flight = 1);
+    assert_eq!(picks(&BalanceParams::PeakEwma, &candidates, 1, 200), [0; 200]);
+    let mut candidates = endpoints(&[99, 1]);
+    candidates[0].in_flight = 4;
+    let shares = shares(&picks(&BalanceParams::PeakEwma, &candidates, 1, 1000), 2);
+    assert!(shares[1] < 25, "{shares:?}");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Overload state of the process, shared by all workers: active actions, requests per listener, connection rates.
 
 use std::{
+    rc::Rc,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
@@ -14,7 +15,7 @@ use outrigger_policy::{
     limit::{FullAt, LimitResult},
     overload::{Action, Actions},
 };
-use outrigger_snapshot::{ConcurrencySlot, listeners::ListenersParams};
+use outrigger_snapshot::{ConcurrencySlot, Slot, listeners::ListenersParams};
 use outrigger_telemetry::metrics::OverloadMetrics;
 use outrigger_types::{Direction, Mono, Priority};
 
@@ -48,6 +49,8 @@ pub(crate) struct ListenerPermit(Arc<Pressure>, Direction);
 pub(crate) struct Admitted {
     /// Its slot in the adaptive concurrency limit.
     pub(crate) slot: Option<ConcurrencySlot>,
+    /// Its slot in the fixed limit. Its connection to the application may keep that for longer.
+    pub(crate) fixed_slot: Option<Rc<Slot>>,
     pub(crate) _listener: Option<ListenerPermit>,
 }
 

@@ -135,6 +135,8 @@ pub(crate) struct Sweeper {
     opaque: RefCell<Vec<(Weak<Notify>, ConnectionPermission)>>,
     /// Bodies that wait for HTTP/2 flow control.
     pub(crate) flows: Rc<StallWatchdog>,
+    /// Requests that have a slot of the application.
+    pub(crate) holders: super::slots::Holders,
     /// Trust epoch in which the certificate of this sidecar was last found not to be revoked.
     own_epoch: Cell<u64>,
     room: room::Room,
@@ -215,6 +217,9 @@ impl Sweeper {
             mesh_tls.map(|mesh_tls| (mesh_tls, self.is_own_certificate_valid(&mesh_tls.mesh, wall)));
         let check =
             |permission: &ConnectionPermission| permission.check(mesh_tls, allows_plaintext, wall, now);
+        let do_others_wait =
+            worker.snapshot.peek().inbound.cluster.live.slots().is_some_and(|slots| slots.tick(now));
+        self.holders.sweep(do_others_wait, now);
         self.flows.sweep(now);
         let (round, is_leaving) = (worker.clients.round(), worker.clients.is_leaving.load(Relaxed));
         self.opaque.borrow_mut().retain(|(abort, permission)| {

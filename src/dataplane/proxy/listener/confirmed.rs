@@ -8,11 +8,15 @@ use super::{
     tls::Identified,
 };
 use crate::{
-    context::{Origin, Worker, security::Caller},
-    upstream::sidecar_tunnel::{ForwardResult, ForwardedConnection},
+    context::{Origin, Worker, security::Caller, slots::service_id},
+    upstream::{
+        pool,
+        sidecar_tunnel::{ForwardResult, ForwardedConnection},
+    },
 };
 use outrigger_identity::{Alpn, TlsRefusal};
 use outrigger_policy::authz::EnforcementMode;
+use outrigger_rt::clock;
 use outrigger_snapshot::{AcceptedPorts, Protocol};
 use outrigger_types::Direction;
 
@@ -57,6 +61,13 @@ async fn check_application(worker: &Worker, caller: Option<&Caller>) -> ForwardR
             || rules.may_allow_requests(caller.map(|caller| &caller.id)));
     let endpoint = cluster.endpoints.first().filter(|_| is_allowed && !snapshot.inbound.has_all_ports);
     let Some(endpoint) = endpoint else { return ForwardResult::Accepted };
+    let (service, now) = (service_id(caller), clock::now());
+    let _room = match cluster.live.slots().map(|slots| slots.try_take(service, now)) {
+        Some(Some(slot)) => Some((slot, pool::make_room(cluster).await)),
+        // An application whose slots are all in use has accepted connections.
+        Some(None) => return ForwardResult::Accepted,
+        None => None,
+    };
     let pool = worker.pools.for_endpoint(endpoint, cluster);
     match pool.dial(cluster, Alpn::Bytes, cluster.params.connect_timeout).await {
         Ok(_) => ForwardResult::Accepted,

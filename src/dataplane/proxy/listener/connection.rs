@@ -18,7 +18,7 @@ use tokio::{io::AsyncWriteExt, net::TcpStream};
 use super::{
     confirmed, forwarded, hold, http2_server,
     intercept::{self, InterceptAction},
-    proxy_header,
+    proxy_header, queue,
     tcp::{InboundArrival, is_opaque, serve_inbound},
     tls::{self, Identified},
 };
@@ -125,6 +125,10 @@ pub(crate) async fn serve(
     match (client.alpn, &client.stream) {
         (Some(Alpn::Stream | Alpn::Check), _) => {
             return Box::pin(confirmed::serve(&worker, client, origin, called)).await;
+        }
+        (Some(Alpn::Queue), _) => {
+            let Some(caller) = client.caller else { return };
+            return Box::pin(queue::serve(&worker, client.stream, caller, peer)).await;
         }
         (Some(Alpn::Bytes), _) if is_opaque || detects_protocol => is_opaque = true,
         (Some(Alpn::Bytes), _) => {

@@ -90,7 +90,7 @@ impl DataPlane {
             certificates: Arc::default(),
             anonymous_labels: [unknown, caller],
             server_first: Arc::default(),
-            quotas: Arc::default(),
+            quotas: Arc::clone(crate::upstream::pool::Quotas::shared()),
             mesh_handshakes: Arc::new(HandshakeSlots::new(listeners.mtls.max_handshakes)),
             edge_handshakes: Arc::new(HandshakeSlots::new(listeners.mtls.max_handshakes)),
         };

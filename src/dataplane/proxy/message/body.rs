@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{HeaderName, Version};
+use http::{HeaderMap, HeaderName, Version};
 use http_body::{Body, Frame, SizeHint};
 
 use super::{
@@ -23,6 +23,7 @@ use super::{
     stall_watchdog::Flow,
     waker::WakerSlot,
 };
+use outrigger_policy::queue::GO_AHEAD_AFTER;
 use outrigger_rt::clock;
 use outrigger_types::Mono;
 
@@ -51,6 +52,19 @@ pub(crate) struct Upload {
     pub(super) flow: Flow,
     /// Fields that are removed from the trailers.
     reserved: OnceCell<Arc<[HeaderName]>>,
+    hold: Cell<Hold>,
+    /// The task that sends the body, while it is paused.
+    sender: WakerSlot,
+}
+
+/// Whether the body stays whole until the sidecar of the endpoint says that its application reads it (ADR 0085).
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Hold {
+    #[default]
+    No,
+    Yes,
+    /// It has reached the size that is kept, and no more is read.
+    Paused,
 }
 
 /// Why a body is incomplete.
@@ -105,6 +119,24 @@ impl Upload {
     /// Whether the upload is waiting for the client.
     pub(crate) fn is_starved(&self) -> bool {
         self.starved.get()
+    }
+
+    /// Since when it has been waiting for the client.
+    pub(crate) fn starved_since(&self) -> Option<Mono> {
+        self.starved.get().then(|| self.last_data_at.get())
+    }
+
+    /// Whether it waits for [`Self::go_ahead`]. The task that polls the deadline of the request is woken when that begins.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.hold.get() == Hold::Paused
+    }
+
+    /// Lets a body that was held flow freely.
+    #[inline]
+    pub(crate) fn go_ahead(&self) {
+        if self.hold.replace(Hold::No) == Hold::Paused {
+            self.sender.wake();
+        }
     }
 
     /// Returns why the body could not be read from the client, if it failed.
@@ -188,6 +220,25 @@ impl RequestBody {
         !matches!(self, Self::Replayable(replay) if !replay.is_replayable())
     }
 
+    /// Says whether the next attempt holds the body: keeps all that it reads, and pauses at the limit until [`Self::go_ahead`].
+    /// Earlier copies can no longer be read.
+    #[inline]
+    pub(crate) fn set_held(&self, is_held: bool) {
+        if let Self::Replayable(replay) = self {
+            replay.source.borrow_mut().attempt += 1;
+            replay.upload.go_ahead();
+            replay.upload.hold.set(if is_held { Hold::Yes } else { Hold::No });
+        }
+    }
+
+    /// See [`Upload::go_ahead`].
+    #[inline]
+    pub(crate) fn go_ahead(&self) {
+        if let Self::Replayable(replay) = self {
+            replay.upload.go_ahead();
+        }
+    }
+
     /// Returns the body from its beginning, for one attempt. Earlier copies can no longer be read.
     pub(crate) fn for_attempt(&self) -> Self {
         let Self::Replayable(replay) = self else { return Self::Empty };
@@ -203,6 +254,7 @@ impl RequestBody {
         let copy =
             Replay::new(ClientBody::new(Incoming::Empty, Version::HTTP_11), Rc::clone(&replay.upload), 0);
         copy.source.borrow_mut().buffered.clone_from(&replay.source.borrow().buffered);
+        copy.source.borrow_mut().trailers.clone_from(&replay.source.borrow().trailers);
         Some(Self::Replayable(Replay { size: replay.size, ..copy }))
     }
 }
@@ -247,8 +299,11 @@ pub(crate) struct Replay {
 struct Source {
     incoming: ClientBody,
     buffered: Vec<Bytes>,
-    /// Number of bytes that may still be added to `buffered`.
-    remaining: usize,
+    /// Only those of a body that is held.
+    trailers: Option<Box<HeaderMap>>,
+    /// The size of `buffered`, and how large it may get unless the body is held.
+    kept: usize,
+    limit: usize,
     /// Whether data or trailers were received that are not kept.
     overflowed: bool,
     /// Number of the attempt that may read. A failed connection may hold its copy for a moment longer; data read by
@@ -258,6 +313,7 @@ struct Source {
 
 impl Source {
     fn keep(&mut self, data: &Bytes) {
+        self.kept += data.len();
         match self.buffered.last_mut() {
             _ if data.len() >= COPY_THRESHOLD => self.buffered.push(data.clone()),
             Some(last) if last.len() < MIN_PIECE => *last = [&last[..], data].concat().into(),
@@ -272,8 +328,9 @@ impl Replay {
     /// Wraps `incoming`, which must be unread. It is buffered as long as it fits into `limit` bytes.
     fn new(incoming: ClientBody, upload: Rc<Upload>, limit: u32) -> Self {
         let size = incoming.size_hint();
-        let remaining = limit as usize;
-        let source = Source { incoming, buffered: Vec::new(), remaining, overflowed: false, attempt: 0 };
+        let (buffered, limit) = (Vec::new(), limit as usize);
+        let source =
+            Source { incoming, buffered, trailers: None, kept: 0, limit, overflowed: false, attempt: 0 };
         Self { source: Rc::new(RefCell::new(source)), upload, size, next: 0, attempt: 0 }
     }
 
@@ -292,13 +349,29 @@ impl Replay {
             self.upload.flow.on_chunk(clock::now());
             return Poll::Ready(Some(Ok(Frame::data(chunk.clone()))));
         }
+        if let Some(trailers) = &source.trailers {
+            self.next += 1;
+            let is_due = self.next == source.buffered.len() + 1;
+            return Poll::Ready(is_due.then(|| Ok(Frame::trailers(HeaderMap::clone(trailers)))));
+        }
+        let is_held = self.upload.hold.get() != Hold::No && !source.overflowed;
+        if is_held && source.kept > source.limit.max(GO_AHEAD_AFTER as usize) {
+            self.upload.hold.set(Hold::Paused);
+            self.upload.flow.on_poll();
+            self.upload.sender.register(cx);
+            self.upload.waker.wake();
+            return Poll::Pending;
+        }
         let frame = ready!(self.upload.poll_client(&mut source.incoming, cx));
         if let Some(Ok(frame)) = &frame {
             match frame.data_ref() {
+                None if is_held => {
+                    source.trailers = frame.trailers_ref().cloned().map(Box::new);
+                    self.next += 1;
+                }
                 // No limit would count these.
                 Some(data) if data.is_empty() => {}
-                Some(data) if !source.overflowed && data.len() <= source.remaining => {
-                    source.remaining -= data.len();
+                Some(data) if is_held || (!source.overflowed && source.kept + data.len() <= source.limit) => {
                     source.keep(data);
                     self.next = source.buffered.len();
                 }
@@ -314,7 +387,8 @@ impl Replay {
 
     fn is_end_stream(&self) -> bool {
         let source = self.source.borrow();
-        self.next >= source.buffered.len() && source.incoming.is_end_stream()
+        self.next >= source.buffered.len() + usize::from(source.trailers.is_some())
+            && source.incoming.is_end_stream()
     }
 }
 
@@ -334,6 +408,26 @@ mod tests {
         let large = Bytes::from(vec![0; COPY_THRESHOLD]);
         source.keep(&large);
         assert_eq!(source.buffered[3].as_ptr(), large.as_ptr(), "a large piece is not copied");
+    }
+
+    #[test]
+    fn a_held_body_stays_whole_and_pauses_until_the_go_ahead() {
+        let piece = || Ok(Frame::data(Bytes::from(vec![0; 20_000])));
+        let mut incoming = Incoming::Empty;
+        incoming.put_back([piece(), piece(), piece()].into(), SizeHint::default(), true);
+        let body = RequestBody::new(ClientBody::new(incoming, Version::HTTP_11), 0);
+        let available = |copy: &mut RequestBody| {
+            let cx = &mut Context::from_waker(std::task::Waker::noop());
+            (0..)
+                .take_while(|_| matches!(Pin::new(&mut *copy).poll_frame(cx), Poll::Ready(Some(Ok(_)))))
+                .count()
+        };
+        body.set_held(true);
+        assert_eq!(available(&mut body.for_attempt()), 2);
+        let mut second = body.for_attempt();
+        assert_eq!((available(&mut second), body.is_replayable()), (2, true));
+        body.go_ahead();
+        assert_eq!((available(&mut second), body.is_replayable()), (1, false));
     }
 
     #[tokio::test]

@@ -5,6 +5,7 @@
 
 use std::{
     pin::Pin,
+    rc::Rc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -18,11 +19,13 @@ use tokio::time::Sleep;
 use super::{
     error::BoxError,
     expectation::Expectation,
-    framing::Linger,
+    framing::{ConnState, Linger},
     http2_request,
     incoming::{Incoming, PolledFrame},
     interim::InterimSink,
 };
+use outrigger_policy::queue::GO_AHEAD_AFTER;
+use outrigger_snapshot::listeners::message::HeaderCase;
 
 /// How long an endpoint has to answer `Expect: 100-continue` before the proxy does. Many ignore it, and clients wait for
 /// a second or more.
@@ -34,6 +37,10 @@ pub(crate) struct ClientBody {
     is_http2: bool,
     /// Set while the client waits for a 100.
     waiting: Option<Box<Waiting>>,
+    /// Set if the client is a sidecar that needs a 100 to go on with a large body.
+    go_ahead: Option<InterimSink>,
+    /// Bytes that were read while it is set.
+    taken: u32,
 }
 
 struct Waiting {
@@ -51,7 +58,7 @@ impl ClientBody {
     }
 
     pub(crate) fn new(incoming: Incoming, version: Version) -> Self {
-        Self { incoming, is_http2: version == Version::HTTP_2, waiting: None }
+        Self { incoming, is_http2: version == Version::HTTP_2, waiting: None, go_ahead: None, taken: 0 }
     }
 
     /// Records that `client` waits for a 100, which it gets when the body is read.
@@ -59,6 +66,14 @@ impl ClientBody {
         if let Some(expectation) = client.expectation().filter(|_| !self.incoming.is_end_stream()) {
             expectation.begin();
             self.waiting = Some(Box::new(Waiting { client, is_forwarded: false, timer: None }));
+        }
+    }
+
+    /// Lets the client on `connection` get a 100 when [`GO_AHEAD_AFTER`] bytes were read.
+    #[inline]
+    pub(crate) fn promise_go_ahead(&mut self, connection: &Rc<ConnState>, version: Version) {
+        if self.incoming.size_hint().upper().is_none_or(|size| size > GO_AHEAD_AFTER.into()) {
+            self.go_ahead = Some(InterimSink::new(connection, HeaderCase::Lower, version, &self.incoming));
         }
     }
 
@@ -80,6 +95,13 @@ impl Body for ClientBody {
             && let Some(trailers) = frame.trailers_mut()
         {
             http2_request::check_trailers(trailers)?;
+        }
+        if let (Some(client), Poll::Ready(Some(Ok(frame)))) = (&this.go_ahead, &polled) {
+            this.taken = this.taken.saturating_add(frame.data_ref().map_or(0, Bytes::len) as u32);
+            if this.taken > GO_AHEAD_AFTER {
+                client.send_go_ahead();
+                this.go_ahead = None;
+            }
         }
         let Some(waiting) = &mut this.waiting else { return polled };
         if polled.is_ready() {

@@ -7,7 +7,7 @@ use http::StatusCode;
 use super::http1::ClientError;
 use outrigger_identity::{TlsRefusal, certificate_refusal_by_peer, refusal_by_peer};
 use outrigger_net::{DialError, descriptors, tls::TlsError};
-use outrigger_policy::{classify::Outcome, retry::Failure};
+use outrigger_policy::{classify::Outcome, queue::Refusal, retry::Failure};
 use outrigger_telemetry::metrics::RetryReason;
 use outrigger_types::Flag;
 
@@ -175,6 +175,20 @@ impl ProxyError {
         Self::new("service_limit", Flag::UpstreamOverflow, "connection_limit_reached", FINAL)
     }
 
+    /// The queue of the service has rejected the request.
+    pub(crate) fn queue_refused(refusal: Refusal) -> Self {
+        Self::not_started(refusal.reason())
+    }
+
+    /// For a timeout that has expired while the request waited for a slot. The deadline of a caller keeps its name.
+    pub(crate) fn into_queue_timeout(self) -> Self {
+        if self.is_caller_deadline() { self } else { Self::not_started("queue_timeout") }
+    }
+
+    fn not_started(reason: &'static str) -> Self {
+        Self { details: Some(reason), ..Self::new(reason, Flag::Overload, "destination_unavailable", FINAL) }
+    }
+
     /// No endpoint is available.
     pub(crate) fn no_endpoint() -> Self {
         Self::new("no_endpoint", Flag::NoHealthyEndpoint, "destination_unavailable", FINAL)
@@ -274,7 +288,11 @@ impl ProxyError {
     pub(crate) fn is_unprocessed(&self) -> bool {
         let is_refused = matches!(
             self.flag,
-            Flag::UpstreamOverflow | Flag::NoHealthyEndpoint | Flag::CircuitOpen | Flag::BadRequest
+            Flag::UpstreamOverflow
+                | Flag::Overload
+                | Flag::NoHealthyEndpoint
+                | Flag::CircuitOpen
+                | Flag::BadRequest
         );
         is_refused || self.failure.is_unprocessed()
     }

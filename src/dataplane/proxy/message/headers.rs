@@ -14,7 +14,7 @@ use hyper::ext::ReasonPhrase;
 use super::{
     error::Refused,
     framing,
-    hints::{CARRIED, FORWARDED_CLIENT_CERT, Hints},
+    hints::{CARRIED, FORWARDED_CLIENT_CERT, Hints, QUEUE},
     host,
     http1::OwnField,
     path,
@@ -24,6 +24,7 @@ use super::{
 use outrigger_policy::{
     authz::is_header_alias,
     fault::{Fault, parse_abort, parse_delay},
+    queue::Condition,
 };
 use outrigger_snapshot::listeners::message::{Normalisation, Underscores};
 use outrigger_types::Priority;
@@ -65,6 +66,7 @@ struct SpecialFields {
     expect: bool,
     /// Not in `reserved`, which then needs no memory for most requests between sidecars.
     carried: bool,
+    condition: bool,
     reserved: Vec<HeaderName>,
 }
 
@@ -77,6 +79,7 @@ pub(crate) const OUTBOUND_LISTENER: HeaderValue = HeaderValue::from_static("outb
 pub(crate) const PROXY_STATUS: HeaderName = HeaderName::from_static("proxy-status");
 pub(crate) const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 static PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
+static QUEUE_NAME: HeaderName = QUEUE;
 static KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 static HTTP2_SETTINGS: HeaderName = HeaderName::from_static("http2-settings");
 /// Priority of a request, as set by its caller. It is forwarded, because every hop has its own limit.
@@ -100,6 +103,7 @@ fn find_special_fields(headers: &HeaderMap) -> SpecialFields {
             "http2-settings" => found.http2_settings = true,
             "expect" => found.expect = true,
             "x-outrigger-carried" => found.carried = true,
+            "x-outrigger-queue" => found.condition = true,
             other if matches!(other.as_bytes(), [b'x', b'-' | b'_', ..]) && is_reserved(other) => {
                 found.reserved.push(name.clone());
             }
@@ -148,6 +152,9 @@ pub(crate) fn clean_request(
         expectation.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
     let (mut hints, mut requested_fault) = (Hints::default(), Fault::default());
     let (mut priority, mut spelling) = (Priority::default(), None);
+    if found.condition {
+        hints.condition = parts.headers.remove(&QUEUE_NAME).map(|value| Condition::decode(value.as_bytes()));
+    }
     // Identities and sidecar headers are removed, whoever sent them; only the priority is forwarded.
     for name in found.reserved.into_iter().chain(found.carried.then_some(CARRIED)) {
         if name == PRIORITY {
@@ -201,6 +208,9 @@ pub(crate) fn clean_response(parts: &mut response::Parts, switching: bool) {
         parts.headers.remove(header::CONTENT_LENGTH);
     }
     clean_length(parts);
+    if found.condition {
+        parts.headers.remove(&QUEUE_NAME);
+    }
     if !found.reserved.is_empty()
         && let Some(list) = parts.headers.remove(SPELLING)
     {

@@ -5,7 +5,7 @@ use std::{cell::RefCell, time::Duration};
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use outrigger_policy::deadline;
+use outrigger_policy::{deadline, queue::Condition};
 
 /// Header with the caller's identity in Envoy's format; only sidecars may set it.
 pub(crate) const FORWARDED_CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
@@ -20,6 +20,8 @@ const CARRIED_HTTP1: HeaderValue = HeaderValue::from_static("http/1.1");
 const FIRST: HeaderName = HeaderName::from_static("x-outrigger-first");
 /// The service that was called, if a canary sends the request to another one.
 const CALLED: HeaderName = HeaderName::from_static("x-outrigger-called");
+/// In a request, its [`Condition`]; in a response, why it was declined.
+pub(crate) const QUEUE: HeaderName = HeaderName::from_static("x-outrigger-queue");
 
 /// Information from the caller's sidecar.
 #[derive(Debug)]
@@ -32,11 +34,13 @@ pub(crate) struct Hints {
     pub(crate) is_first: bool,
     /// The service that was called, if it is another one. Boxed, because few requests have it.
     pub(crate) called_service: Option<Box<HeaderValue>>,
+    /// When this sidecar is to take the request.
+    pub(crate) condition: Option<Condition>,
 }
 
 impl Default for Hints {
     fn default() -> Self {
-        Self { attempt: 1, is_http1: false, is_first: false, called_service: None }
+        Self { attempt: 1, is_http1: false, is_first: false, called_service: None, condition: None }
     }
 }
 

@@ -63,6 +63,15 @@ impl InterimSink {
         self.forward(head);
     }
 
+    /// Tells the sidecar of the caller that the application is reading the body, so that it need not keep it.
+    pub(crate) fn send_go_ahead(&self) {
+        // A response says the same.
+        if !matches!(self, Self::Http1(client, _) if client.is_responding()) {
+            self.expectation().inspect(|expectation| expectation.begin());
+            self.send_continue();
+        }
+    }
+
     /// Called with the status of the endpoint's final response. After a success it may go on to read the body. A 101 needs
     /// a 100 before it (RFC 9110 §7.8).
     pub(crate) fn on_response(&self, status: StatusCode) {

@@ -12,7 +12,10 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::waker::WakerSlot;
+use super::{
+    abandoned::{self, Occupied},
+    waker::WakerSlot,
+};
 use outrigger_net::{
     AfterEnd, Stream,
     peer_watch::{self, Cut, Opener},
@@ -25,6 +28,8 @@ pub(crate) struct Lifeline {
     pub(crate) reads: Cell<u32>,
     /// Whether closing the connection cancels a request. It is then reset, because a close looks like a half-close.
     pub(crate) has_request: Cell<bool>,
+    /// Set from the start of a request that has a slot until its connection is idle again.
+    pub(crate) occupied: Cell<Option<Occupied>>,
     /// Set if the next write may go through [`Stream::queue`].
     pub(crate) may_queue: Cell<Option<AfterEnd>>,
     /// [`Stream::has_lost_message`], as of the end of the stream.
@@ -77,19 +82,30 @@ pub(crate) struct Tethered<S: BorrowMut<Stream> = Stream> {
     /// `None` only after [`Tethered::into_stream`], since nothing can be moved out of a type with `Drop`.
     stream: Option<S>,
     line: Rc<Lifeline>,
+    /// Takes the stream if its request has a slot and is cancelled.
+    see_off: Option<fn(S, Occupied)>,
+}
+
+impl Tethered {
+    /// For an HTTP/1 connection in a pool.
+    pub(crate) fn pooled(stream: Stream, line: Rc<Lifeline>) -> Self {
+        let mut pooled = Self::new(stream, line);
+        pooled.see_off = Some(abandoned::see_off);
+        pooled
+    }
 }
 
 impl<S: BorrowMut<Stream>> Tethered<S> {
     pub(crate) fn new(stream: S, line: Rc<Lifeline>) -> Self {
         peer_watch::add(stream.borrow(), Opener::Own, Rc::<Lifeline>::downgrade(&line));
-        Self { stream: Some(stream), line }
+        Self { stream: Some(stream), line, see_off: None }
     }
 
     /// For the connection of a client, which is only cut if its machine vanishes.
     pub(crate) fn accepted(stream: S) -> Self {
         let line = Rc::default();
         peer_watch::add(stream.borrow(), Opener::Peer, Rc::<Lifeline>::downgrade(&line));
-        Self { stream: Some(stream), line }
+        Self { stream: Some(stream), line, see_off: None }
     }
 
     #[expect(clippy::expect_used, reason = "see the message")]
@@ -120,6 +136,13 @@ impl<S: BorrowMut<Stream>> Tethered<S> {
 
 impl<S: BorrowMut<Stream>> Drop for Tethered<S> {
     fn drop(&mut self) {
+        let occupied =
+            self.line.occupied.take().filter(|_| self.line.has_request.get() && !self.line.is_cut());
+        if let (Some(occupied), Some(see_off)) = (occupied, self.see_off)
+            && let Some(stream) = self.stream.take()
+        {
+            return see_off(stream, occupied);
+        }
         if self.stream.is_some() && (self.line.has_request.get() || self.line.is_cut.get()) {
             // If that fails, the connection is already gone.
             let _ = self.io().reset_on_close();

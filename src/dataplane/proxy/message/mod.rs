@@ -3,6 +3,7 @@
 pub mod framing;
 pub mod path;
 
+pub(super) mod abandoned;
 mod arena;
 pub(super) mod body;
 pub(super) mod client_body;

@@ -60,6 +60,17 @@ impl Flow {
         }
     }
 
+    /// Since when a piece has been waiting.
+    pub(crate) fn blocked_since(&self) -> Option<Mono> {
+        self.blocked_since.get()
+    }
+
+    /// Lets the watchdog abort the task, unless it makes progress at once.
+    pub(crate) fn give_up(&self) {
+        self.timeout.set(Some(Duration::ZERO));
+        self.blocked_since.set(Some(Mono::ZERO));
+    }
+
     /// Whether it was aborted because it stalled.
     pub(crate) fn is_stalled(&self) -> bool {
         self.stalled.get()

@@ -11,3 +11,4 @@ pub(super) mod record;
 pub(super) mod respond;
 pub(super) mod route;
 mod send;
+mod waiting;

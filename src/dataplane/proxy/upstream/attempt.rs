@@ -12,18 +12,18 @@ use std::{
     task::Poll,
 };
 
-use http::{HeaderValue, Response, header, request::Parts};
+use http::{HeaderValue, Response, StatusCode, header, request::Parts};
 
 use super::pool::{ConnectionOptions, EndpointPool, H1Lease, H2Lease, Preference};
 use crate::message::{
     body::RequestBody, deadline::Deadline, error::ProxyError, framing::ConnState, hints, http2::TunnelStream,
     incoming::Incoming, interim::InterimSink, upgrade::Upgrade,
 };
-use outrigger_policy::classify::Outcome;
+use outrigger_policy::{classify::Outcome, queue::Condition};
 use outrigger_rt::{boxed, clock};
-use outrigger_snapshot::{Admission, Cluster, Protocol, UpstreamTls};
+use outrigger_snapshot::{Admission, Cluster, Protocol, Slot, UpstreamTls};
 use outrigger_telemetry::trace::NextHop;
-use outrigger_types::Mono;
+use outrigger_types::{Mono, Priority};
 
 /// A request to an endpoint, stored so that it can be sent again where that is safe.
 #[derive(Clone)]
@@ -55,6 +55,12 @@ pub(crate) struct UpstreamRequest {
     pub(crate) interims: InterimSink,
     /// Trace context for the endpoint; `None` forwards the client's headers unchanged.
     pub(crate) trace: Option<NextHop>,
+    /// When the sidecar of the endpoint is to take the next attempt.
+    pub(crate) condition: Option<Condition>,
+    /// Its place in a queue.
+    pub(crate) priority: Priority,
+    /// Its slot, if it is for the local application and that has a limit.
+    pub(crate) slot: Option<Rc<Slot>>,
 }
 
 /// The head of a response, and what is needed to read its body. Boxed on its way, which would copy it many times.
@@ -136,6 +142,9 @@ impl UpstreamRequest {
             connection,
             interims: InterimSink::Discard,
             trace: None,
+            condition: None,
+            priority: Priority::Default,
+            slot: None,
         }
     }
 
@@ -144,7 +153,23 @@ impl UpstreamRequest {
         // Otherwise the interim responses of two endpoints would mix.
         let interims = InterimSink::Discard;
         let attempt = self.attempt.saturating_add(1);
-        Self { body: RequestBody::Empty, expects_continue: false, attempt, interims, ..self.clone() }
+        let condition = self.condition.map(|_| Condition::Any);
+        Self {
+            body: RequestBody::Empty,
+            expects_continue: false,
+            attempt,
+            interims,
+            condition,
+            ..self.clone()
+        }
+    }
+
+    /// Takes an interim response of the endpoint.
+    pub(super) fn on_interim(&self, head: Response<()>) {
+        if head.status() == StatusCode::CONTINUE {
+            self.body.go_ahead();
+        }
+        self.interims.forward(head);
     }
 
     /// A WebSocket asks only when it has to use HTTP/2.
@@ -199,6 +224,9 @@ pub(crate) async fn run(
             let response =
                 with_deadline(deadline, poll_fn(|cx| exchange.poll_response(outgoing, cx))).await?;
             exchange.finish(response, pool, cluster, outgoing, deadline, started)
+        }
+        Lease::Http2(lease) if outgoing.slot.is_some() => {
+            boxed(|| http2::run_in_slot(lease, cluster, outgoing, deadline, started)).await
         }
         Lease::Http2(lease) => {
             let mut exchange = http2::Exchange::begin(lease, cluster, outgoing, deadline)?;
@@ -313,7 +341,10 @@ async fn accepted_http2(
 }
 
 /// Waits for the endpoint as long as for a response. Those timeouts do not start by themselves while the body is unread.
-async fn before_sending<T>(deadline: &mut Deadline, work: impl Future<Output = T>) -> Result<T, ProxyError> {
+pub(crate) async fn before_sending<T>(
+    deadline: &mut Deadline,
+    work: impl Future<Output = T>,
+) -> Result<T, ProxyError> {
     let (patience, expired) = deadline.response_timeout();
     let waited = with_deadline(deadline, pin!(tokio::time::timeout(patience, work))).await?;
     waited.map_err(|_| ProxyError::timeout(expired))

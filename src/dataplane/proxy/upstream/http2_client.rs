@@ -26,7 +26,6 @@ use crate::message::{
         prepare_fields,
     },
     incoming::Incoming,
-    interim::InterimSink,
     lifeline::Tethered,
     stall_watchdog::StallWatchdog,
 };
@@ -209,18 +208,18 @@ pub(crate) struct SentRequest {
 }
 
 impl SentRequest {
-    /// Waits for the head; interim responses go to `interims`.
+    /// Waits for the head; interim responses go to `on_interim`.
     #[inline]
     pub(crate) fn poll_response(
         &mut self,
-        interims: &InterimSink,
+        on_interim: impl Fn(Response<()>),
         cx: &mut Context<'_>,
     ) -> Poll<Result<Response<Incoming>, BlockError>> {
         let mut body = match self.unread_block.take() {
             Some(body) => body,
             None => {
                 while let Poll::Ready(Some(Ok(interim))) = self.response.poll_informational(cx) {
-                    interims.forward(interim);
+                    on_interim(interim);
                 }
                 let (head, receive) = ready!(Pin::new(&mut self.response).poll(cx))?.into_parts();
                 let receive = self.inflow.take().ok_or(Malformed)?.with(receive);
@@ -244,6 +243,11 @@ impl SentRequest {
         let head = field_block::parse_response(&block)?;
         body.after_block(&head.headers, Some(head.status))?;
         Poll::Ready(Ok(Response::from_parts(head, Incoming::Http2(body))))
+    }
+
+    /// Whether all of the request was passed to the connection.
+    pub(crate) fn is_sent(&self) -> bool {
+        self.upload.0.as_ref().is_none_or(JoinHandle::is_finished)
     }
 
     /// Returns the task that sends the rest of the request. That may continue after the response has begun: the endpoint resets

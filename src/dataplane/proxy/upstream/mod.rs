@@ -9,3 +9,4 @@ pub(super) mod gauge;
 pub(super) mod http2_client;
 pub(super) mod pool;
 pub(super) mod prepared;
+pub(super) mod queue;

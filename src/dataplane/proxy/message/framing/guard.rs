@@ -543,6 +543,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedIo<S> {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let guard = self.get_mut();
+        // The codec reads no further than to the start of a body that is not wanted yet, but it always flushes.
+        if guard.state.leaves_at_fin.get() {
+            let tcp = (guard.socket)(&guard.io).and_then(Stream::tcp);
+            if guard.has_ended || tcp.is_some_and(outrigger_net::has_peer_closed) {
+                return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+            }
+        }
         guard.state.inserts().on_flush();
         let flushed = match guard.state.inserts().poll_write(&mut guard.io, cx)? {
             Poll::Ready(()) => Pin::new(&mut guard.io).poll_flush(cx),

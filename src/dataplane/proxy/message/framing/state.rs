@@ -146,6 +146,8 @@ pub struct ConnState {
     may_rest: Cell<bool>,
     /// Whether a response is under way whose end is that of the connection, so that only a reset can abort it.
     pub(crate) ends_by_close: Cell<bool>,
+    /// Whether a FIN ends the connection at once, because its request has not started yet.
+    pub(super) leaves_at_fin: Cell<bool>,
 }
 
 impl ConnState {
@@ -185,6 +187,7 @@ impl ConnState {
             expectation: Expectation::default(),
             may_rest: Cell::default(),
             ends_by_close: Cell::default(),
+            leaves_at_fin: Cell::default(),
         })
     }
 
@@ -240,6 +243,18 @@ impl ConnState {
     /// Whether data waits for the client to read.
     pub(crate) fn is_write_blocked(&self) -> bool {
         self.writer.blocked_since.get().is_some()
+    }
+
+    /// Since when it does.
+    pub(crate) fn write_blocked_since(&self) -> Option<Mono> {
+        self.writer.blocked_since.get()
+    }
+
+    /// Until the guard is dropped, an HTTP/1 client that has closed its sending direction counts as gone. That is checked each
+    /// time that its request is pending.
+    pub(crate) fn leave_at_fin(self: &Rc<Self>) -> FinWatch {
+        self.leaves_at_fin.set(true);
+        FinWatch(Rc::clone(self))
     }
 
     /// Registers a request. The service calls this first for every request, in the order in which the codec passes
@@ -383,6 +398,15 @@ impl ConnState {
         self.decision.set(decision);
         self.reader.task.wake();
         true
+    }
+}
+
+/// See [`ConnState::leave_at_fin`].
+pub(crate) struct FinWatch(Rc<ConnState>);
+
+impl Drop for FinWatch {
+    fn drop(&mut self) {
+        self.0.leaves_at_fin.set(false);
     }
 }
 

@@ -6,7 +6,6 @@ use std::{sync::Arc, time::Duration};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 
 use crate::{
-    context::pressure::Admitted,
     message::{body::UploadFault, hints},
     request::{
         client_request::ClientRequest,
@@ -28,7 +27,7 @@ const RATE_LIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy"
 ///
 /// # Errors
 /// The reason for the rejection.
-pub(crate) fn admit(snapshot: &MeshSnapshot, request: &ClientRequest) -> Result<Admitted, Reason> {
+pub(crate) fn admit(snapshot: &MeshSnapshot, request: &mut ClientRequest) -> Result<(), Reason> {
     let overloaded = |details| {
         let status = StatusCode::SERVICE_UNAVAILABLE;
         Reason::new(status, Flag::Overload, "http_request_denied", details)
@@ -40,7 +39,9 @@ pub(crate) fn admit(snapshot: &MeshSnapshot, request: &ClientRequest) -> Result<
         pressure.try_acquire(downstream.side, downstream.limits.max_requests).map_err(overloaded)?;
     let limiter = snapshot.inbound.concurrency.as_ref().filter(|_| downstream.side == Direction::Inbound);
     let slot = limiter.map(|limiter| limiter.try_acquire(priority).ok_or_else(|| overloaded("concurrency")));
-    Ok(Admitted { slot: slot.transpose()?, _listener })
+    let admitted = &mut request.record.admitted;
+    (admitted.slot, admitted._listener) = (slot.transpose()?, _listener);
+    Ok(())
 }
 
 /// Counts the request towards the rate limits of its route.

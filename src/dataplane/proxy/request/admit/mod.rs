@@ -4,6 +4,7 @@ pub(super) mod authorize;
 mod ext_authz;
 pub(super) mod jwt;
 pub(super) mod limits;
+pub(super) mod slots;
 pub(super) mod stand_in;
 
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use outrigger_types::Direction;
 pub enum Check {
     /// Its token, and then the access rules.
     Access,
-    /// Overload of the sidecar, and the concurrency limit of the application.
+    /// Overload of the sidecar, and the concurrency limits of the application.
     Load,
     /// The announced size of its body.
     Size,
@@ -85,7 +86,12 @@ pub(super) async fn admit(
                 }
                 authorize::check(snapshot, request).map_err(rejected)?;
             }
-            Check::Load => request.record.admitted = limits::admit(snapshot, request).map_err(rejected)?,
+            Check::Load => {
+                if request.record.downstream.side == Direction::Inbound {
+                    slots::check(&snapshot.inbound, request)?;
+                }
+                limits::admit(snapshot, request).map_err(rejected)?;
+            }
             Check::Size => limits::check_size(route, &request.head.headers).map_err(rejected)?,
             Check::Rate => limits::check_rate(route, request)?,
             Check::Fault => {

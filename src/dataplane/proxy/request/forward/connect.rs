@@ -94,7 +94,7 @@ pub(crate) async fn serve(
     // The endpoint does not know the listener's address: the client means the service.
     let client = Addresses { source: downstream.peer, destination: downstream.peer };
     let (stream, admission) =
-        match tcp::connect(&downstream.worker, cluster, *selection, client, on_attempt).await {
+        match tcp::connect(&downstream.worker, cluster, *selection, (client, None), on_attempt).await {
             Ok(connected) => connected,
             Err(failed) => return reply::error_response(&with_close(failure_reason(failed)), record),
         };

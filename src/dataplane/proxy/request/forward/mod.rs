@@ -29,7 +29,7 @@ use crate::{
         spelling,
     },
     request::{
-        admit::stand_in,
+        admit::{slots, stand_in},
         client_request::{ClientRequest, view},
         record::{RequestRecord, attempt_outcome},
         respond::{
@@ -102,18 +102,29 @@ pub(crate) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
     let edits = forward.shares[chosen].headers.as_deref();
     edits.inspect(|edits| edits.request.apply(&mut outgoing.head.headers));
     let mut deadline = build_deadline(calls.timeout, &outgoing, &record);
+    if let Some(slots) = cluster.live.slots() {
+        if !slots::try_take(slots, &mut record)
+            && let Err(error) =
+                boxed(|| slots::wait((cluster, slots), outgoing.priority, &mut deadline, &mut record)).await
+        {
+            return failure_response(&calls.retry, &error, None, record);
+        }
+        slots::hand_over(&record, &mut outgoing);
+    }
     cluster.live.budget().deposit(record.started);
     let selection = canary::select(destination, sticky.or(key), session_id, &mut record);
     if destination.fallback.is_some() {
         stand_in::announce(&mut outgoing.head.headers, forward, chosen);
     }
+    let kind = attempt_outcome::timed_kind(&outgoing);
     let mut retries = RetryLoop {
         downstream: &downstream,
         cluster,
         selection,
         preferred: session_id.and_then(|id| cluster.find_session(selection, id, record.started)),
         has_lost_home: Cell::new(false),
-        kind: attempt_outcome::timed_kind(&outgoing),
+        kind,
+        job: kind.and_then(|kind| cluster.live.job_time(kind)),
         policy: &calls.retry,
         key,
         grpc: outgoing.grpc,
@@ -133,6 +144,10 @@ pub(crate) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
         .await;
     }
     let Some(result) = result else { return reply::error_response(&Reason::denied("intentions"), record) };
+    outgoing.body.go_ahead();
+    if downstream.side == Direction::Inbound {
+        slots::note_result(cluster, &result, &downstream);
+    }
     copies.into_iter().for_each(mirror::MirrorRequest::send);
     let cookie = session.and_then(|session| session.cookie(home.map(|home| home.session), &retries, &result));
     match result {
@@ -175,6 +190,9 @@ fn into_upstream(
         connection: ConnectionOptions::any(cluster, http1),
         interims,
         trace: None,
+        condition: None,
+        priority: info.priority,
+        slot: None,
         body,
         authority: info.authority,
         head,

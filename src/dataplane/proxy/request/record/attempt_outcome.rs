@@ -2,18 +2,20 @@
 
 use std::time::Duration;
 
-use http::{HeaderValue, StatusCode, header};
-use http_body::Body as _;
+use http::{HeaderValue, StatusCode, header, request::Parts};
+use http_body::{Body as _, SizeHint};
 
 use crate::{
     message::{
         error::ProxyError,
         headers::{FLAG_HEADER, LISTENER_HEADER, OUTBOUND_LISTENER, PROXY_STATUS},
+        hints,
     },
     upstream::attempt::{UpstreamRequest, UpstreamResponse},
 };
 use outrigger_policy::{
     classify::{GRPC_STATUS, Outcome},
+    queue::Declined,
     retry::{Failure, MAX_RETRY_AFTER},
     usual::RequestKind,
 };
@@ -55,13 +57,26 @@ pub(crate) fn classify(upstream: &UpstreamResponse, grpc: bool) -> Option<Failur
 }
 
 /// Returns the kind of a request, unless it is an upload, whose time is its client's.
-pub(crate) fn timed_kind(outgoing: &UpstreamRequest) -> Option<RequestKind> {
+#[inline]
+pub(crate) fn kind_of(head: &Parts, size: SizeHint, grpc: bool) -> Option<RequestKind> {
     /// Largest body that arrives in a moment on any usable link.
     const MAX_SMALL_BODY: u64 = 64 * 1024;
-    let size = outgoing.body.size_hint().upper();
     // gRPC never announces a size.
-    let is_upload = !outgoing.grpc && size.is_none_or(|size| size > MAX_SMALL_BODY);
-    (!is_upload).then(|| RequestKind::of(&outgoing.head.method, &outgoing.head.uri))
+    let is_upload = !grpc && size.upper().is_none_or(|size| size > MAX_SMALL_BODY);
+    (!is_upload).then(|| RequestKind::of(&head.method, &head.uri))
+}
+
+/// Like [`kind_of`], for a request that is about to be sent.
+pub(crate) fn timed_kind(outgoing: &UpstreamRequest) -> Option<RequestKind> {
+    kind_of(&outgoing.head, outgoing.body.size_hint(), outgoing.grpc)
+}
+
+/// Returns why the sidecar of the endpoint has declined the request, if it has. No application can say so: its sidecar removes
+/// that flag, and so does [`screen_flag`] if the application passes on a reply that it got.
+#[inline]
+pub(crate) fn declined(upstream: &UpstreamResponse, grpc: bool) -> Option<Declined> {
+    sidecar_flag(upstream, grpc).filter(|flag| is_flag(flag, Flag::Overload))?;
+    upstream.response.headers().get(hints::QUEUE).map(|reason| Declined::decode(reason.as_bytes()))
 }
 
 /// Records the head of a response to a request of the sidecar itself. The caller records the end of the body.

@@ -289,6 +289,15 @@ impl RequestRecord {
         Some(spans.begin(previous, now, &mut self.downstream.worker.rng.borrow_mut()))
     }
 
+    /// Takes back the current attempt, which the sidecar of its endpoint has declined.
+    pub(crate) fn forget_attempt(&mut self) {
+        self.attempts = self.attempts.saturating_sub(1);
+        self.endpoint = None;
+        if let Some(spans) = &mut self.spans {
+            spans.forget_attempt();
+        }
+    }
+
     /// Records the response to an attempt at `endpoint`.
     pub(crate) fn on_response(&mut self, endpoint: &Arc<Endpoint>, upstream: &UpstreamResponse) {
         if !self.endpoint.as_ref().is_some_and(|known| Arc::ptr_eq(known, endpoint)) {

@@ -155,6 +155,14 @@ impl Spans {
         self.current = self.current.saturating_sub(1);
     }
 
+    /// Takes back the last attempt.
+    pub(super) fn forget_attempt(&mut self) {
+        if self.others.pop().is_none() {
+            self.first = None;
+        }
+        self.current = self.others.len();
+    }
+
     fn set_endpoint(&mut self, endpoint: Option<Arc<Endpoint>>) {
         if let Some(attempt) = self.current_attempt() {
             attempt.endpoint = endpoint;

@@ -213,6 +213,7 @@ impl UpstreamBody {
             Some(Lease::Http1(lease)) => lease.release(self.deadline.coarse_now()),
             Some(Lease::Http2(_)) | None => {}
         }
+        self.record.admitted.fixed_slot = None;
     }
 
     fn fail(&mut self, flag: Flag, reason: &'static str) {

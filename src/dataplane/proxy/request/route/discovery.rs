@@ -16,6 +16,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(crate) fn is_pending(route: &Route) -> bool {
     let is_pending = |cluster: &Cluster| {
         cluster.endpoints.is_empty()
+            // Such a request waits later, where it is counted.
+            && cluster.params.wait_for_instance.is_zero()
             && !matches!(cluster.params.source, EndpointSource::Static(_))
             // The table of Services has all endpoints of a Service from the start.
             && !matches!(cluster.tls, UpstreamTls::Pods(_))

@@ -2,29 +2,35 @@
 
 use super::{AttemptHistory, AttemptResult, RetryLoop, outcome_of_result};
 use crate::{message::error::ProxyError, request::record::Choice, upstream::attempt::UpstreamRequest};
-use outrigger_policy::{classify::Outcome, retry::Failure};
+use outrigger_policy::{classify::Outcome, load::Length, retry::Failure};
 use outrigger_rt::clock;
 use outrigger_snapshot::{Admission, Endpoint};
 use outrigger_types::Mono;
 
 impl RetryLoop<'_> {
-    /// Chooses an endpoint, in this order: that of the session; an available one that was not tried; an available one that
+    /// Chooses an endpoint, in this order: the one that asking or waiting has found; that of the session; an available one that was not tried; an available one that
     /// was tried, if it was reachable; any endpoint, even an ejected or unhealthy one, since failing without an attempt
     /// would be worse.
     pub(super) fn choose(
         &self,
-        history: &AttemptHistory,
+        history: &mut AttemptHistory,
         outgoing: &UpstreamRequest,
         now: Mono,
     ) -> Option<((usize, Admission), Choice)> {
+        let force = |index: usize| {
+            let endpoint = &self.cluster.endpoints[index];
+            (index, endpoint.admit(now).unwrap_or_else(|| endpoint.force_admit(now)))
+        };
+        if let Some(index) = history.placement.as_mut().and_then(|placement| placement.index.take()) {
+            return Some((
+                force(index),
+                if self.preferred == Some(index) { Choice::Affinity } else { Choice::Balanced },
+            ));
+        }
         let tried = history.endpoints();
         let is_first_choice = tried.is_empty() || (history.stays_home && tried.len() == 1);
         if let Some(index) = self.preferred.filter(|_| is_first_choice) {
-            let home = &self.cluster.endpoints[index];
-            return Some((
-                (index, home.admit(now).unwrap_or_else(|| home.force_admit(now))),
-                Choice::Affinity,
-            ));
+            return Some((force(index), Choice::Affinity));
         }
         if let Some(chosen) =
             self.choose_trusted(tried, outgoing, now).or_else(|| self.choose_available(tried, now))
@@ -64,7 +70,7 @@ impl RetryLoop<'_> {
             let rests = || record.needs_rest(now) && self.cluster.is_mostly_trusted(self.selection, now);
             !(record.is_in_doubt(now) && (live.has_testable_requests(now) || rests()))
         };
-        self.cluster.admit_if(self.selection, tried, None, now, rng, is_trusted)
+        self.cluster.admit_if(self.selection, tried, (None, Length::of(self.job)), now, rng, is_trusted)
     }
 
     fn choose_any(&self, tried: &[usize], now: Mono) -> Option<(usize, Admission)> {
@@ -74,7 +80,7 @@ impl RetryLoop<'_> {
 
     pub(super) fn choose_available(&self, tried: &[usize], now: Mono) -> Option<(usize, Admission)> {
         let rng = &mut *self.downstream.worker.rng.borrow_mut();
-        self.cluster.admit(self.selection, tried, self.key, now, rng)
+        self.cluster.admit_if(self.selection, tried, (self.key, Length::of(self.job)), now, rng, |_| true)
     }
 
     /// Whether there are untried endpoints, after `more` further attempts.
@@ -111,8 +117,9 @@ impl RetryLoop<'_> {
     /// Tells the first endpoint of a request if `responder` has answered in its place.
     #[inline]
     pub(super) fn note_outdone(&self, history: &AttemptHistory, responder: usize) {
-        if let Some(first) = history.endpoints().first().filter(|first| **first != responder) {
-            self.cluster.endpoints[*first].live.track_record().note_outdone(clock::now());
+        let first = history.endpoints().first().filter(|first| **first != responder);
+        if let Some(first) = first.and_then(|first| self.cluster.endpoints.get(*first)) {
+            first.live.track_record().note_outdone(clock::now());
         }
     }
 

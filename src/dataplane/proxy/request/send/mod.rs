@@ -4,6 +4,8 @@
 mod choice;
 mod decision;
 mod hedge;
+mod held_body;
+mod place;
 mod trial;
 
 use std::{
@@ -16,7 +18,12 @@ use std::{
     time::Duration,
 };
 
-use self::trial::Trial;
+use http::StatusCode;
+
+use self::{
+    place::{Detour, Placement},
+    trial::Trial,
+};
 use crate::{
     context::Downstream,
     message::{
@@ -36,11 +43,12 @@ use crate::{
 };
 use outrigger_policy::{
     classify::Outcome,
+    queue::Declined,
     retry::{Cause, Failure, MAX_ATTEMPTS, Resendable, RetryParams},
     usual::RequestKind,
 };
 use outrigger_rt::{boxed, clock};
-use outrigger_snapshot::{ActiveRetry, Admission, Cluster, SelectionId};
+use outrigger_snapshot::{ActiveRetry, Admission, Cluster, Endpoint, SelectionId};
 use outrigger_types::{Flag, Mono, RetryDenied};
 
 /// Result of an attempt, or of all of them.
@@ -58,6 +66,8 @@ pub(crate) struct RetryLoop<'a> {
     pub(crate) has_lost_home: Cell<bool>,
     /// `None` for an upload.
     pub(crate) kind: Option<RequestKind>,
+    /// How long the service usually takes for it.
+    pub(crate) job: Option<Duration>,
     pub(crate) policy: &'a RetryParams,
     /// Key for hashing load balancers.
     pub(crate) key: Option<u64>,
@@ -101,12 +111,32 @@ struct AttemptHistory {
     stale: bool,
     /// Counts the request among those that are retried; `None` before the first retry.
     retrying: Option<ActiveRetry>,
+    /// `None` until the request has asked for the load of instances, or has waited for a slot.
+    placement: Option<Box<Placement>>,
 }
 
 impl AttemptHistory {
     fn endpoints(&self) -> &[usize] {
         &self.endpoints[..self.attempts]
     }
+}
+
+/// An attempt that has ended.
+struct Ended {
+    /// Its endpoint, and the one that has responded, which may be that of a hedge.
+    index: usize,
+    responder: usize,
+    choice: Choice,
+    /// Whether the endpoint of the session had served nobody for a while.
+    could_not_serve: bool,
+}
+
+/// What follows an attempt.
+enum Step {
+    Return(AttemptResult),
+    /// Another attempt after this time. The error is the result if no endpoint is left.
+    Retry(Option<ProxyError>, Duration),
+    Detour(Detour),
 }
 
 /// Latency that counts as long while there are too few measurements of a service.
@@ -121,7 +151,8 @@ impl RetryLoop<'_> {
     ) -> Option<AttemptResult> {
         let permit = in_progress.record.permit.take();
         let result = {
-            let mut work = pin!(self.run(in_progress));
+            let mut history = AttemptHistory::default();
+            let mut work = pin!(self.run(in_progress, &mut history));
             poll_fn(|cx| {
                 if permit.as_ref().is_some_and(|permit| permit.is_forbidden(self.downstream)) {
                     return Poll::Ready(None);
@@ -136,16 +167,28 @@ impl RetryLoop<'_> {
 
     /// Sends the request to endpoints until one responds, or a retry is not permitted or not useful. Dropping the
     /// future cancels the current attempt.
-    async fn run(&self, in_progress: &mut RequestInProgress<'_>) -> AttemptResult {
-        let mut history = AttemptHistory::default();
-        let mut last_error = None;
+    async fn run(
+        &self,
+        in_progress: &mut RequestInProgress<'_>,
+        history: &mut AttemptHistory,
+    ) -> AttemptResult {
+        let (mut last_error, mut detour) = (None, None);
         loop {
+            if let Some(detour) = detour.take()
+                && let Some(result) = boxed(|| self.take_detour(detour, in_progress, history)).await
+            {
+                return result;
+            }
             // The request has timed out: nothing more is sent.
-            let now = clock::now();
+            let (now, started) = (clock::now(), in_progress.record.started);
             if let Some(expired) = in_progress.deadline.check_expired(now) {
                 return Err(ProxyError::timeout(expired));
             }
-            let Some(((index, admission), choice)) = self.choose(&history, in_progress.outgoing, now) else {
+            if self.lacks_instance(started, now) {
+                detour = Some(Detour::NoInstance);
+                continue;
+            }
+            let Some(((index, admission), choice)) = self.choose(history, in_progress.outgoing, now) else {
                 if self.cluster.awaits_checks()
                     && boxed(|| health::until_checked(self.cluster, self.selection)).await
                 {
@@ -154,17 +197,21 @@ impl RetryLoop<'_> {
                 return Err(last_error.unwrap_or_else(|| self.no_endpoint_error(now)));
             };
             let endpoint = &self.cluster.endpoints[index];
-            decision_log::endpoint_chosen(in_progress.record, endpoint, choice);
-            in_progress.outgoing.connection = self.connection_options(in_progress.outgoing, &history);
-            in_progress.deadline.begin_attempt(self.policy.per_try_timeout);
-            in_progress.outgoing.trace = in_progress.record.begin_attempt(self.cluster, endpoint, now);
             let could_not_serve = choice == Choice::Affinity && self.cannot_serve(endpoint, now);
-            let (outgoing, deadline) = (&mut *in_progress.outgoing, &mut *in_progress.deadline);
-            let hedge = self.policy.hedge.filter(|_| history.attempts == 0 && self.can_hedge(outgoing));
+            let hedge =
+                self.policy.hedge.filter(|_| history.attempts == 0 && self.can_hedge(in_progress.outgoing));
             let mut trial = match (history.attempts, hedge) {
-                (0, None) => self.begin_trial(index, outgoing, deadline, now),
+                (0, None) => self.begin_trial(index, in_progress.outgoing, in_progress.deadline, now),
                 _ => Trial::default(),
             };
+            in_progress.outgoing.condition = self.condition((endpoint, choice), &trial, history, now);
+            if self.asks_first(in_progress.outgoing, now) {
+                admission.forget(now);
+                detour = Some(Detour::Ask(index));
+                continue;
+            }
+            self.begin_attempt((endpoint, choice), in_progress, history, now);
+            let (outgoing, deadline) = (&mut *in_progress.outgoing, &mut *in_progress.deadline);
             let (responder, result) = match hedge {
                 None => {
                     (index, self.try_endpoint((index, admission), outgoing, deadline, &mut trial, now).await)
@@ -172,53 +219,99 @@ impl RetryLoop<'_> {
                 // Boxed, so that the future of every request does not include the size of two attempts.
                 Some(hedge) => boxed(|| self.hedged(hedge, (index, admission), in_progress, now)).await,
             };
-            if let Ok(upstream) = &result {
-                in_progress.record.on_response(&self.cluster.endpoints[responder], upstream);
-            }
-            in_progress.record.end_attempt(&result, in_progress.deadline);
-            in_progress.deadline.end_attempt();
-            decision_log::attempt_ended(in_progress.record, &result);
-            let failure = match &result {
-                // The endpoint closed the pooled connection while the request was sent. One attempt on a new connection
-                // does not count as a retry.
-                Err(error)
-                    if error.was_stale
-                        && !history.stale
-                        && self
-                            .may_resend(Cause::StaleConnection(error.failure), in_progress.outgoing)
-                            .is_ok() =>
-                {
-                    history.stale = true;
-                    in_progress.count_stale(error);
-                    last_error = result.err();
-                    continue;
-                }
-                Err(error) => error.failure,
-                Ok(upstream) => match classify(upstream, self.grpc) {
-                    Some(failure) => failure,
-                    None => {
-                        self.note_outdone(&history, responder);
-                        return result;
+            history.placement.iter_mut().for_each(|placement| placement.end_attempt());
+            let attempt = Ended { index, responder, choice, could_not_serve };
+            match self.judge(attempt, result, &mut trial, in_progress, history) {
+                Step::Return(result) => return result,
+                Step::Detour(next) => detour = Some(next),
+                Step::Retry(error, delay) => {
+                    last_error = error;
+                    if !delay.is_zero() {
+                        // `decide_retry` has checked that the wait fits into the remaining time.
+                        tokio::time::sleep(delay).await;
                     }
-                },
-            };
-            history.endpoints[history.attempts] = index;
-            history.attempts += 1;
-            history.last_unsent = failure.is_unsent();
-            if failure.is_unprocessed() {
-                endpoint.live.track_record().note_refused();
+                }
             }
-            let next = self.plan_retry(failure, &result, &mut trial, in_progress, &mut history);
-            if choice == Choice::Affinity {
-                self.judge_home(failure, &result, (could_not_serve, trial.has_failed), &mut history);
+        }
+    }
+
+    #[inline]
+    fn begin_attempt(
+        &self,
+        (endpoint, choice): (&Arc<Endpoint>, Choice),
+        in_progress: &mut RequestInProgress<'_>,
+        history: &AttemptHistory,
+        now: Mono,
+    ) {
+        decision_log::endpoint_chosen(in_progress.record, endpoint, choice);
+        in_progress.outgoing.connection = self.connection_options(in_progress.outgoing, history);
+        in_progress.deadline.begin_attempt(self.policy.per_try_timeout);
+        in_progress.outgoing.trace = in_progress.record.begin_attempt(self.cluster, endpoint, now);
+    }
+
+    /// Records the result of an attempt, and decides what follows. An unwanted response is dropped with its connection.
+    #[inline]
+    fn judge(
+        &self,
+        Ended { index, responder, choice, could_not_serve }: Ended,
+        result: AttemptResult,
+        trial: &mut Trial,
+        in_progress: &mut RequestInProgress<'_>,
+        history: &mut AttemptHistory,
+    ) -> Step {
+        let result = match result {
+            Ok(upstream) => match self.declined(&upstream, in_progress.outgoing) {
+                Some(declined) => {
+                    in_progress.deadline.end_attempt();
+                    return Step::Detour(Detour::Declined(responder, declined, upstream));
+                }
+                None => {
+                    in_progress.record.on_response(&self.cluster.endpoints[responder], &upstream);
+                    Ok(upstream)
+                }
+            },
+            error => error,
+        };
+        in_progress.record.end_attempt(&result, in_progress.deadline);
+        in_progress.deadline.end_attempt();
+        decision_log::attempt_ended(in_progress.record, &result);
+        let failure = match &result {
+            // The endpoint closed the pooled connection while the request was sent. One attempt on a new connection
+            // does not count as a retry.
+            Err(error)
+                if error.was_stale
+                    && !history.stale
+                    && self
+                        .may_resend(Cause::StaleConnection(error.failure), in_progress.outgoing)
+                        .is_ok() =>
+            {
+                history.stale = true;
+                in_progress.count_stale(error);
+                return Step::Retry(result.err(), Duration::ZERO);
             }
-            let Some(delay) = next else { return result };
-            // Drops the unwanted response together with its connection.
-            last_error = result.err();
-            if !delay.is_zero() {
-                // `decide_retry` has checked that the wait fits into the remaining time.
-                tokio::time::sleep(delay).await;
-            }
+            Err(error) => error.failure,
+            Ok(upstream) => match classify(upstream, self.grpc) {
+                Some(failure) => failure,
+                None => {
+                    self.note_outdone(history, responder);
+                    return Step::Return(result);
+                }
+            },
+        };
+        history.endpoints[history.attempts] = index;
+        history.attempts += 1;
+        history.last_unsent = failure.is_unsent();
+        if failure.is_unprocessed() {
+            self.cluster.endpoints[index].live.track_record().note_refused();
+        }
+        let next = self.plan_retry(failure, &result, trial, in_progress, history);
+        if choice == Choice::Affinity {
+            self.judge_home(failure, &result, (could_not_serve, trial.has_failed), history);
+        }
+        match next {
+            Some(delay) => Step::Retry(result.err(), delay),
+            None if self.may_await_instance(failure, in_progress) => Step::Detour(Detour::NoInstance),
+            None => Step::Return(result),
         }
     }
 
@@ -265,15 +358,21 @@ impl RetryLoop<'_> {
         trial: &mut Trial,
         started: Mono,
     ) -> AttemptResult {
-        let pool = self.downstream.worker.pools.for_endpoint(&self.cluster.endpoints[index], self.cluster);
+        let endpoint = &self.cluster.endpoints[index];
+        let pool = self.downstream.worker.pools.for_endpoint(endpoint, self.cluster);
         admission.send(self.kind);
+        let mut held = self.hold_body(outgoing, &pool, started);
         let result = {
             let mut work = pin!(attempt::run(&pool, self.cluster, outgoing, deadline, started));
             poll_fn(|cx| match work.as_mut().poll(cx) {
                 Poll::Pending if self.gives_up(trial, (&pool, &admission), started, cx) => {
                     Poll::Ready(Err(ProxyError::timeout(Expired::Try)))
                 }
-                polled => polled,
+                Poll::Pending => {
+                    held.iter_mut().for_each(|held| held.poll(self, endpoint, cx));
+                    Poll::Pending
+                }
+                polled @ Poll::Ready(_) => polled,
             })
             .await
         };
@@ -286,6 +385,15 @@ impl RetryLoop<'_> {
         };
         attempt_outcome::screen_flag(&mut upstream, self.downstream.side, self.grpc);
         let now = upstream.head_received_at;
+        if let Some(declined) = self.declined(&upstream, outgoing) {
+            if declined == Declined::Unfit {
+                admission.on_head(StatusCode::SERVICE_UNAVAILABLE, Outcome::GatewayError, None, now);
+                endpoint.live.track_record().note_refused();
+            } else {
+                admission.forget(now);
+            }
+            return Ok(upstream);
+        }
         upstream.outcome = self.outcome_of(&upstream);
         match upstream.outcome {
             // The endpoint's sidecar reports that our deadline has expired. Without an outcome, the attempt is given up.

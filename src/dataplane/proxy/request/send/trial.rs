@@ -37,7 +37,7 @@ const MAX_HELD: usize = 64 * 1024;
 #[derive(Default)]
 pub(super) struct Trial {
     /// Whether an error status is not passed on.
-    checks_status: bool,
+    pub(super) checks_status: bool,
     /// Ends the wait for the response. If it is set, the response is held back until it is complete.
     patience: Option<Pin<Box<Sleep>>>,
     /// Whether the service usually answers such a request promptly, so that a longer wait means a stall.

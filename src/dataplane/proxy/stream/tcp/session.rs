@@ -8,6 +8,7 @@ use tokio::{net::TcpStream, sync::Notify};
 use super::{
     detect::{DetectedProtocol, FirstSender, HttpDetector, HttpFilter, detect, first_sender},
     relay::{Flow, RelayError, relay},
+    slots,
 };
 use crate::{
     context::{Origin, Worker, intercepted::ServerFirstDestinations, security::Caller},
@@ -16,7 +17,8 @@ use crate::{
     upstream::{
         gauge::GaugeGuard,
         health,
-        pool::ConnectionOptions,
+        pool::{self, ConnectionOptions},
+        queue::{Pending, Search, has_instance},
         sidecar_tunnel::{DENIED, ForwardResult, ForwardedConnection, HTTP_ONLY},
     },
 };
@@ -30,6 +32,7 @@ use outrigger_policy::{
     balance::{HashOn, Hashing, hash_key},
     retry::MAX_ATTEMPTS,
     route::RequestView,
+    usual::RequestKind,
 };
 use outrigger_rt::clock;
 use outrigger_snapshot::{Admission, Cluster, Endpoint, SelectionId, UpstreamTls};
@@ -214,19 +217,27 @@ fn is_orderly(result: TcpResult) -> bool {
 /// Connects to the service and copies. Returns how the connection ended; `None` if it was not served, because the
 /// client uses HTTP.
 async fn forward(record: &mut Record<'_>, client: &mut Stream) -> Option<TcpResult> {
-    let Record { worker, arrival, .. } = *record;
+    let Record { worker, mut arrival, .. } = *record;
     let generation = worker.policy_changes.generation.get();
     // Without TCP_NODELAY the last small segment waits for the other side's delayed ACK.
     if client.tcp().is_some_and(|stream| stream.set_nodelay(true).is_err()) {
         return Some(TcpResult::DownstreamReset);
     }
     let Some(cluster) = record.service.clone() else { return Some(TcpResult::NoRoute) };
+    let _room = match Box::pin(take_slot(worker, &mut arrival, &cluster, client, generation)).await {
+        Ok(room) => room,
+        Err(ConnectFailure { result, reason }) => {
+            record.reason = reason;
+            return Some(result);
+        }
+    };
     let on_attempt = &mut |endpoint: &_| {
         record.attempts += 1;
         record.endpoint = Some(Arc::clone(endpoint));
     };
     let connected =
-        connect(worker, &cluster, arrival.selection, addresses(&arrival, client), on_attempt).await;
+        connect(worker, &cluster, arrival.selection, (addresses(&arrival, client), client.tcp()), on_attempt)
+            .await;
     let (mut connected, admission) = match connected {
         Ok(connected) => connected,
         Err(ConnectFailure { result, reason }) => {
@@ -284,6 +295,35 @@ async fn forward(record: &mut Record<'_>, client: &mut Stream) -> Option<TcpResu
     let result = result_of(copied, filtered.was_http, record);
     endpoint.is_orderly = is_orderly(result);
     Some(result)
+}
+
+/// Takes a slot if `cluster` is the local application and has a limit. A sidecar that waits for the result of the connection is
+/// told that it was accepted before it waits here, because it would give up.
+async fn take_slot(
+    worker: &Worker,
+    arrival: &mut Arrival<'_>,
+    cluster: &Arc<Cluster>,
+    client: &mut Stream,
+    generation: u32,
+) -> Result<Option<impl Sized + use<>>, ConnectFailure> {
+    let Some(slots) = cluster.live.slots() else { return Ok(None) };
+    let (caller, address) = (arrival.caller, arrival.origin.source.ip());
+    let failure = |result| ConnectFailure { result, reason: "" };
+    let slot = match slots::try_take(slots, caller, address) {
+        Some(slot) => slot,
+        None => {
+            if let Some(forwarded) = arrival.forwarded.take() {
+                let replied = forwarded.reply(client, ForwardResult::Accepted).await;
+                replied.map_err(|_| failure(TcpResult::DownstreamReset))?;
+            }
+            tokio::select! {
+                biased;
+                () = wait_until_denied(worker, generation, arrival) => return Err(failure(TcpResult::Denied)),
+                slot = slots::wait_for_slot(worker, (cluster, slots), (caller, address), client.tcp()) => slot?,
+            }
+        }
+    };
+    Ok(Some((pool::make_room(cluster).await, slot)))
 }
 
 /// Returns how a connection has ended whose relay has returned `copied`.
@@ -427,7 +467,8 @@ pub(crate) struct ConnectFailure {
 }
 
 /// Connects to an endpoint in `selection`, and to another one if that or the application behind its sidecar does not accept.
-/// Endpoints with the PROXY protocol get the addresses in `client`. `on_attempt` is called for each endpoint that is tried.
+/// Waits for a slot, and for a first instance if the service says so; a FIN on `socket` ends that. Endpoints with the PROXY
+/// protocol get the addresses in `client`. `on_attempt` is called for each endpoint that is tried.
 ///
 /// # Errors
 /// The error of the last endpoint, if any was tried.
@@ -435,58 +476,72 @@ pub(crate) async fn connect(
     worker: &Rc<Worker>,
     cluster: &Arc<Cluster>,
     selection: SelectionId,
-    client: Addresses,
+    (client, socket): (Addresses, Option<&TcpStream>),
     on_attempt: &mut dyn FnMut(&Arc<Endpoint>),
 ) -> Result<(Stream, Admission), ConnectFailure> {
-    let key = source_hash(cluster, client.source);
-    let header = proxy_header(cluster, client);
-    let mut tried = [usize::MAX; MAX_ATTEMPTS];
+    let (pools, snapshots, rng) = (&*worker.pools, &worker.snapshot, worker.rng.borrow_mut().fork());
+    let mut search =
+        Search { pools, snapshots, cluster: Arc::clone(cluster), selection, tried: Vec::new(), rng };
+    let end = clock::now().after(cluster.params.wait_for_instance);
+    loop {
+        if clock::now() >= end || has_instance(&search.cluster, search.selection) {
+            let connected = try_endpoints(worker, &mut search, (client, socket), on_attempt).await;
+            let is_absent = |failure: &ConnectFailure| {
+                matches!(failure.result, TcpResult::NoHealthyEndpoint | TcpResult::UpstreamConnect)
+                    && failure.reason != HTTP_ONLY
+            };
+            if clock::now() >= end || !connected.as_ref().is_err_and(is_absent) {
+                return connected;
+            }
+        }
+        Box::pin(slots::wait(worker, cluster, (socket, Duration::ZERO), search.wait_for_instance(end)))
+            .await?;
+    }
+}
+
+/// Tries the endpoints that the service has now.
+async fn try_endpoints(
+    worker: &Rc<Worker>,
+    search: &mut Search<'_>,
+    (client, socket): (Addresses, Option<&TcpStream>),
+    on_attempt: &mut dyn FnMut(&Arc<Endpoint>),
+) -> Result<(Stream, Admission), ConnectFailure> {
+    let (key, header) = (source_hash(&search.cluster, client.source), proxy_header(&search.cluster, client));
     let mut full_priority: Option<u8> = None;
     let mut last_failure = ConnectFailure { result: TcpResult::NoHealthyEndpoint, reason: "" };
+    let (cluster, selection) = (&search.cluster, search.selection);
     if cluster.params.only_healthy
         && cluster.awaits_checks()
         && !cluster.has_available(selection, clock::now())
     {
         health::until_checked(cluster, selection).await;
     }
-    let (started, limit) = (clock::now(), cluster.params.connect_timeout);
-    for attempt in 0..MAX_ATTEMPTS {
-        let now = clock::now();
-        if now.since(started) >= limit * MAX_CONNECT_TIMEOUTS {
-            break;
-        }
-        let chosen = {
-            let rng = &mut *worker.rng.borrow_mut();
-            let tried = &tried[..attempt];
-            cluster
-                .admit(selection, tried, key, now, rng)
-                .or_else(|| cluster.admit_any(selection, tried, now, rng))
-        };
-        let Some((index, mut admission)) = chosen else { return Err(last_failure) };
-        tried[attempt] = index;
-        let endpoint = &cluster.endpoints[index];
+    let (since, limit, mut connecting) =
+        (clock::now(), search.cluster.params.connect_timeout, Duration::ZERO);
+    while search.tried.len() < MAX_ATTEMPTS && connecting < limit * MAX_CONNECT_TIMEOUTS {
+        let Some((mut admission, offer)) = choose(worker, search, key, (socket, since)).await? else { break };
+        let (cluster, endpoint) = (Arc::clone(&search.cluster), Arc::clone(admission.endpoint()));
+        search.tried.push(endpoint.live.id());
         // A full endpoint has not failed, so its clients must not reach a backup, such as the standby of a database.
         if full_priority.is_some_and(|full| endpoint.priority > full) {
             continue;
         }
-        // Counts the new connection as well.
-        if endpoint.live.in_flight() > cluster.params.limits.max_connections {
+        // Counts the new connection as well. The slots of the local application are its limit.
+        if endpoint.live.in_flight() > cluster.params.limits.max_connections && !cluster.live.is_application()
+        {
             full_priority = Some(endpoint.priority);
             last_failure = ConnectFailure { result: TcpResult::UpstreamOverflow, reason: "" };
             continue;
         }
-        on_attempt(endpoint);
-        let others = cluster.selection(selection).endpoints().filter(|one| cluster.permits(one));
-        let has_untried = others.take(attempt + 2).count() > attempt + 1;
+        on_attempt(&endpoint);
+        let mut others = cluster.selection(search.selection).endpoints().filter(|one| cluster.permits(one));
+        let has_untried = others.nth(search.tried.len()).is_some();
         let connect_timeout = if has_untried { ConnectionOptions::shortened(limit) } else { limit };
-        match worker
-            .pools
-            .for_endpoint(endpoint, cluster)
-            .dial_with(cluster, Alpn::Bytes, connect_timeout, &header)
-            .await
-        {
+        let (pool, began) = (worker.pools.for_endpoint(&endpoint, &cluster), clock::now());
+        match pool.dial_with(&cluster, Alpn::Bytes, connect_timeout, &header).await {
             Ok(stream) => {
                 admission.on_connected(clock::now());
+                offer.into_iter().for_each(Pending::keep);
                 return Ok((stream, admission));
             }
             // The other instances have the same rules.
@@ -502,8 +557,42 @@ pub(crate) async fn connect(
                 last_failure = ConnectFailure { result: TcpResult::UpstreamConnect, reason: error.reason };
             }
         }
+        connecting += clock::now().since(began);
     }
     Err(last_failure)
+}
+
+/// Chooses an endpoint that was not tried, with the offer that keeps a slot there; `None` if there is none.
+async fn choose(
+    worker: &Worker,
+    search: &mut Search<'_>,
+    key: Option<u64>,
+    waiting: (Option<&TcpStream>, Mono),
+) -> Result<Option<(Admission, Option<Pending>)>, ConnectFailure> {
+    loop {
+        let (cluster, selection, now) = (Arc::clone(&search.cluster), search.selection, clock::now());
+        let tried: Vec<usize> = search.tried.iter().filter_map(|id| search.index_of(*id)).collect();
+        let available = cluster.admit(selection, &tried, key, now, &mut search.rng);
+        let Some((drawn, admission)) =
+            available.or_else(|| cluster.admit_any(selection, &tried, now, &mut search.rng))
+        else {
+            return Ok(None);
+        };
+        // A connection that has only one place to go waits there.
+        let has_choice = key.is_none()
+            && cluster.tls.has_sidecar(&admission.endpoint().address)
+            && cluster.selection(selection).endpoints().filter(|one| one.is_usable()).nth(1).is_some();
+        if !has_choice
+            || !cluster.live.asking().connection_asks(cluster.live.job_time(RequestKind::CONNECTION), now)
+        {
+            return Ok(Some((admission, None)));
+        }
+        admission.forget(now);
+        if let Some((index, offer)) = Box::pin(slots::find_place(worker, search, drawn, waiting)).await? {
+            let (endpoint, now) = (&search.cluster.endpoints[index], clock::now());
+            return Ok(Some((endpoint.admit(now).unwrap_or_else(|| endpoint.force_admit(now)), offer)));
+        }
+    }
 }
 
 /// Returns the header of the PROXY protocol, or nothing if the service expects none.

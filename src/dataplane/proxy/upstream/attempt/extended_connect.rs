@@ -17,7 +17,7 @@ use crate::{
         body::RequestBody,
         deadline::Deadline,
         error::ProxyError,
-        headers,
+        headers, hints,
         upgrade::{WEBSOCKET, handshake},
     },
     upstream::pool::{EndpointPool, H2Lease, may_reject_version},
@@ -109,6 +109,7 @@ async fn connect(
     headers::set_http2_target(&mut head, cluster.tls.scheme(), outgoing.host(cluster))
         .map_err(ProxyError::bad_rewrite)?;
     head.method = Method::CONNECT;
+    head.headers.extend(outgoing.condition.map(|condition| (hints::QUEUE, condition.encode())));
     for name in [SEC_WEBSOCKET_KEY, CONTENT_LENGTH] {
         head.headers.remove(name);
     }

@@ -1,6 +1,7 @@
 //! A request and the head of its response on an HTTP/1 connection.
 
 use std::{
+    rc::Rc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -14,7 +15,7 @@ use crate::{
         deadline::Deadline,
         error::{ProxyError, Reuse},
         expectation::Expectation,
-        headers,
+        headers, hints,
         http1::{ClientError, IncomingBody},
         incoming::Incoming,
     },
@@ -57,12 +58,22 @@ impl Exchange {
         }
         let sent_at = clock::now();
         outgoing.add_hop_headers(deadline, sent_at);
+        if let Some(condition) = outgoing.condition {
+            let _ = outgoing.head.headers.try_insert(hints::QUEUE, condition.encode());
+        }
         let body = outgoing.body.for_attempt();
         let is_chunked = !body.is_end_stream() && !outgoing.head.headers.contains_key(header::CONTENT_LENGTH);
         let upgrade = outgoing.upgrade.as_deref();
         let own_fields =
             headers::connection_fields(outgoing.host(cluster), upgrade, outgoing.wants_trailers, is_chunked);
+        if let Some(slot) = &outgoing.slot {
+            lease.occupy(Rc::clone(slot), deadline.idle_timeout());
+        }
         lease.begin_request(&outgoing.head.method).begin(&outgoing.head, &own_fields, body);
+        if outgoing.condition.is_some() {
+            // The next attempt may go to another kind of endpoint.
+            outgoing.head.headers.remove(hints::QUEUE);
+        }
         Self { lease, sent_at }
     }
 
@@ -73,7 +84,7 @@ impl Exchange {
         outgoing: &UpstreamRequest,
         cx: &Context<'_>,
     ) -> Poll<Result<Response<IncomingBody>, ClientError>> {
-        self.lease.client().poll_response(|head| outgoing.interims.forward(head), cx)
+        self.lease.client().poll_response(|head| outgoing.on_interim(head), cx)
     }
 
     /// Takes the result of [`Self::poll_response`].

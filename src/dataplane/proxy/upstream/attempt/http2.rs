@@ -1,11 +1,16 @@
 //! A request and the head of its response on an HTTP/2 stream.
 
-use std::task::{Context, Poll};
+use std::{
+    future::poll_fn,
+    rc::Rc,
+    task::{Context, Poll},
+    time::Duration,
+};
 
 use http::{HeaderName, HeaderValue, Method, Response, header};
 use http_body::Body as _;
 
-use super::{Lease, UpstreamRequest, UpstreamResponse, sends_http1_over_http2};
+use super::{Lease, UpstreamRequest, UpstreamResponse, sends_http1_over_http2, with_deadline};
 use crate::{
     message::{
         deadline::Deadline,
@@ -21,7 +26,7 @@ use crate::{
     },
 };
 use outrigger_rt::clock;
-use outrigger_snapshot::{Cluster, listeners::message::HeaderCase};
+use outrigger_snapshot::{Cluster, Slot, listeners::message::HeaderCase};
 use outrigger_types::Mono;
 
 /// A request that waits for its response. Dropping it resets the stream.
@@ -52,7 +57,12 @@ impl Exchange {
         outgoing: &UpstreamRequest,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Response<Incoming>, BlockError>> {
-        self.request.poll_response(&outgoing.interims, cx)
+        self.request.poll_response(|head| outgoing.on_interim(head), cx)
+    }
+
+    /// Waits for the response, and discards it.
+    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.request.poll_response(drop, cx).map(drop)
     }
 
     /// Takes the result of [`Self::poll_response`].
@@ -83,6 +93,50 @@ impl Exchange {
     }
 }
 
+/// Makes an attempt at the local application with a slot. If it is dropped, a complete request is left to run until its
+/// response begins, and keeps the slot: after a reset, nothing would show when the application has stopped working on it.
+pub(super) async fn run_in_slot(
+    lease: H2Lease,
+    cluster: &Cluster,
+    outgoing: &mut UpstreamRequest,
+    deadline: &mut Deadline,
+    started: Mono,
+) -> Result<Box<UpstreamResponse>, ProxyError> {
+    let exchange = Some(Exchange::begin(lease, cluster, outgoing, deadline)?);
+    let mut running = InSlot { exchange, slot: outgoing.slot.clone(), patience: deadline.idle_timeout() };
+    let responding = poll_fn(|cx| match &mut running.exchange {
+        Some(exchange) => exchange.poll_response(outgoing, cx),
+        None => Poll::Pending,
+    });
+    let response = with_deadline(deadline, responding).await?;
+    running.exchange.take().ok_or_else(ProxyError::no_endpoint)?.finish(response, outgoing, started)
+}
+
+struct InSlot {
+    /// `None` once the response has begun.
+    exchange: Option<Exchange>,
+    slot: Option<Rc<Slot>>,
+    patience: Duration,
+}
+
+impl Drop for InSlot {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "one for each slot on the worker's runtime, with a time limit"
+    )]
+    fn drop(&mut self) {
+        let Some((mut exchange, slot)) = self.exchange.take().zip(self.slot.take()) else { return };
+        // An application that is still reading notices the reset.
+        if !exchange.request.is_sent() {
+            return;
+        }
+        slot.note_abandoned(clock::now());
+        let responding = poll_fn(move |cx| exchange.poll_end(cx));
+        let responded = tokio::time::timeout(self.patience, responding);
+        tokio::task::spawn_local(async move { drop((responded.await, slot)) });
+    }
+}
+
 /// Begins the request: with its head in a block if that is possible, otherwise with HPACK.
 fn send(
     lease: &H2Lease,
@@ -94,7 +148,9 @@ fn send(
     let is_carried = !outgoing.from_http2 && sends_http1_over_http2(cluster);
     let keeps_spelling = is_carried && outgoing.connection.http1.header_case == HeaderCase::Preserve;
     // They stay out of the head that is kept: its next attempt may go to another kind of endpoint.
-    let hints: [Option<&(HeaderName, HeaderValue)>; 3] = [
+    let condition = outgoing.condition.map(|condition| (hints::QUEUE, condition.encode()));
+    let hints: [Option<&(HeaderName, HeaderValue)>; 4] = [
+        condition.as_ref(),
         outgoing.wants_trailers.then_some(&hints::TAKES_TRAILERS),
         is_carried.then_some(&hints::FROM_HTTP1),
         (is_carried && outgoing.is_first && !outgoing.head.method.is_idempotent())

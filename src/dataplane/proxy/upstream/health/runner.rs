@@ -6,15 +6,21 @@ use rustc_hash::FxHashMap;
 use tokio::{sync::watch, task::AbortHandle};
 
 use super::{CheckFailure, Schedule, check_once, other_port};
-use outrigger_policy::health::{CheckResult, HealthState, Thresholds, Transition};
+use crate::upstream::pool;
+use outrigger_policy::{
+    health::{CheckResult, HealthState, Thresholds, Transition},
+    queue::CallerId,
+};
 use outrigger_rt::clock;
 use outrigger_snapshot::{
     Cluster, Endpoint, EndpointId, EndpointSource, HealthCheckParams, SelectionId, SnapshotCell,
 };
-use outrigger_types::EndpointAddress;
+use outrigger_types::{EndpointAddress, Priority};
 
 /// Time between two connections to an application that has refused one.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
+/// Stands for this sidecar in the queue of its application. A check waits there before its timeout begins.
+const OWN_CHECKS: CallerId = CallerId { service: 1, instance: 0 };
 /// Time between two looks at the result of a first check.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -58,13 +64,14 @@ async fn reconnect_loop(cell: &SnapshotCell) {
             .cluster
             .endpoints
             .first()
-            .filter(|_| snapshot.inbound.refuses_streams())
+            .filter(|_| snapshot.inbound.refuses_connections())
             .cloned();
         drop(snapshot);
         if let Some(endpoint) = refusing
             && outrigger_net::dial(&endpoint.address, RECONNECT_INTERVAL).await.is_ok()
         {
             endpoint.live.on_connected();
+            endpoint.cluster.forget_failures();
         }
     }
 }
@@ -160,7 +167,14 @@ async fn check_loop(
         tokio::time::sleep_until(clock::instant(schedule.due())).await;
         let current = Arc::clone(&cluster.borrow());
         let service = &current.params.name;
+        let room = match current.live.slots().filter(|_| params.port.is_none()) {
+            Some(slots) => {
+                Some((slots.wait(OWN_CHECKS, Priority::Critical).await, pool::make_room(&current).await))
+            }
+            None => None,
+        };
         let mut checked = check_address(&current, &endpoint.address, &params).await;
+        drop(room);
         if let Err(CheckFailure::Connect(_)) = checked
             && let Some(alternate) = alternate_of(&current, &endpoint.address)
             && check_address(&current, alternate, &params).await.is_ok()
@@ -177,6 +191,7 @@ async fn check_loop(
             Some(Transition::BecameHealthy) => {
                 if !endpoint.live.passes_checks() && !endpoint.live.awaits_check() {
                     tracing::info!(%service, endpoint = %endpoint.label, "endpoint is healthy again");
+                    current.live.forget_failures();
                 }
                 endpoint.live.record_health_check(true, None, clock::wall());
                 current.refresh(clock::now());

@@ -24,6 +24,7 @@ use super::{
 };
 use crate::{
     message::{
+        abandoned::Occupied,
         body::RequestBody,
         error::{ProxyError, Reuse},
         framing::{ConnState, EndpointIo, SwitchedIo},
@@ -43,7 +44,7 @@ use outrigger_types::Mono;
 pub(crate) struct TunnelParts {
     pub(crate) switched: SwitchedIo<Tethered>,
     /// Counts the connection as open until this is dropped.
-    _open: (Slot, Permit<Parcel>, Rc<ConnectionGauge>),
+    _open: (Slot, Arc<Permit<Parcel>>, Rc<ConnectionGauge>),
 }
 
 pub(super) struct H1Pool {
@@ -97,16 +98,22 @@ struct Connection {
     history: History,
     gauge: Rc<ConnectionGauge>,
     slot: Slot,
-    /// After `http`, as in [`Parcel`].
-    permit: Permit<Parcel>,
+    /// After `http`, as in [`Parcel`]. Shared with [`Occupied`].
+    permit: Arc<Permit<Parcel>>,
     /// Sends the rest of a request whose response has begun.
     upload: Option<UploadTask>,
 }
 
 impl Connection {
-    fn new(slot: Slot, permit: Permit<Parcel>, stream: Stream, history: History, http1: Settings) -> Self {
+    fn new(
+        slot: Slot,
+        permit: Arc<Permit<Parcel>>,
+        stream: Stream,
+        history: History,
+        http1: Settings,
+    ) -> Self {
         let pool = &slot.0;
-        let stream = Tethered::new(stream, pool.lifeline());
+        let stream = Tethered::pooled(stream, pool.lifeline());
         Self {
             line: Rc::clone(stream.line()),
             http: Client::new(EndpointIo::new(stream), http1),
@@ -123,11 +130,21 @@ impl Idle {
     /// Returns the connection for a waiting request; only its permit if it cannot be used again.
     fn into_grant(self) -> Grant<Parcel> {
         let Connection { http, history, permit, .. } = self.connection;
+        // Only a connection with a request shares its permit.
+        let Some(permit) = Arc::into_inner(permit) else { return Grant::Failed };
         let Some(stream) = http.take_idle().and_then(Tethered::into_stream) else {
             return Grant::Open(permit);
         };
         let worker = thread::current().id();
         Grant::Offer(Parcel { stream, permit, worker, history, idle_since: self.since })
+    }
+}
+
+/// Returns the permit in `grant`, and closes a connection that came with it.
+pub(super) fn into_permit(grant: Grant<Parcel>) -> Option<Permit<Parcel>> {
+    match grant {
+        Grant::Open(permit) | Grant::Offer(Parcel { permit, .. }) => Some(permit),
+        Grant::QueueFull | Grant::Failed => None,
     }
 }
 
@@ -335,6 +352,16 @@ impl H1Lease {
         &self.connection.http
     }
 
+    /// Keeps `slot` taken for as long as the application may be working on the request, or is silent for at most `patience`.
+    pub(crate) fn occupy(&mut self, slot: Rc<outrigger_snapshot::Slot>, patience: Duration) {
+        let _permit = Arc::clone(&self.connection.permit);
+        self.connection.line.occupied.set(Some(Occupied { slot, _permit, patience }));
+        // The limit of connections counts for each caller then, so only those with a slot may be open.
+        if self.pool.endpoint.borrow().on_behalf_of.is_some() {
+            self.expires = Some(Mono::ZERO);
+        }
+    }
+
     pub(crate) fn client(&self) -> &Rc<Client<Tethered, RequestBody>> {
         &self.connection.http
     }
@@ -360,8 +387,9 @@ impl H1Lease {
         let History { served, opened, .. } = &mut self.connection.history;
         *served = served.saturating_add(1);
         let is_last = limits.max_requests_per_connection.is_some_and(|max| *served >= max);
-        self.expires =
+        let expires =
             if is_last { Some(Mono::ZERO) } else { limits.max_connection_age.map(|max| opened.after(max)) };
+        self.expires = self.expires.or(expires);
     }
 
     /// Reserves the connection for `client`.
@@ -426,14 +454,17 @@ impl H1Lease {
             || self.pool.is_retired();
         let Self { pool, connection, owner, upload_pause, .. } = self;
         connection.line.has_request.set(false);
-        let checkin = move |pool: &Rc<EndpointPool>, connection: Connection, now| match owner {
-            _ if is_unusable => {}
-            None => checkin(pool, connection, now),
-            Some(Some(owner)) if connection.http.is_idle() && demand(pool).is_none() => {
-                connection.gauge.set_idle(true);
-                pool.h1.pinned.borrow_mut().push((owner, connection));
+        let checkin = move |pool: &Rc<EndpointPool>, connection: Connection, now| {
+            // The next request that gets the slot should find the connection.
+            let _slot = connection.line.occupied.take().map(|occupied| occupied.slot);
+            match owner {
+                None if !is_unusable => checkin(pool, connection, now),
+                Some(Some(owner)) if !is_unusable && connection.http.is_idle() && demand(pool).is_none() => {
+                    connection.gauge.set_idle(true);
+                    pool.h1.pinned.borrow_mut().push((owner, connection));
+                }
+                None | Some(_) => drop(connection),
             }
-            Some(_) => {}
         };
         if connection.http.is_sent() {
             checkin(&pool, connection, now);
@@ -545,7 +576,7 @@ async fn wait_in_queue(
     if !is_usable {
         return Ok(ControlFlow::Continue(permit));
     }
-    let connection = Connection::new(Slot::new(pool), permit, stream, history, options.http1);
+    let connection = Connection::new(Slot::new(pool), Arc::new(permit), stream, history, options.http1);
     Ok(ControlFlow::Break(H1Lease::new(pool, connection, reuse_after(now.since(idle_since)))))
 }
 
@@ -590,5 +621,5 @@ async fn open(
     let stream = pool.dial(cluster, Alpn::Http1, options.connect_timeout).await?;
     let peer_expiry = PeerExpiry::of(&stream, cluster);
     let history = History { opened: clock::now(), epoch, peer_expiry, served: 0 };
-    Ok(Connection::new(slot, permit, stream.batched(), history, options.http1))
+    Ok(Connection::new(slot, Arc::new(permit), stream.batched(), history, options.http1))
 }

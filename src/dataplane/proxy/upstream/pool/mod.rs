@@ -10,7 +10,7 @@ mod vanished;
 use std::{
     cell::{Cell, RefCell},
     rc::Rc,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, LazyLock, Mutex, PoisonError, Weak},
     time::Duration,
 };
 
@@ -19,6 +19,7 @@ use tokio::io::AsyncWriteExt;
 
 use super::{
     prepared,
+    queue::Link,
     sidecar_tunnel::{self, DENIED, ForwardError, ForwardOutcome, ForwardResult, HTTP_ONLY},
 };
 use crate::message::{
@@ -101,6 +102,12 @@ pub(crate) struct Quotas {
 }
 
 impl Quotas {
+    /// Those of the process. Endpoints have IDs that are unique in it.
+    pub(crate) fn shared() -> &'static Arc<Self> {
+        static SHARED: LazyLock<Arc<Quotas>> = LazyLock::new(Arc::default);
+        &SHARED
+    }
+
     fn protocols(&self, (id, port, _): PoolKey) -> Arc<KnownProtocols> {
         let mut all = self.protocols.lock().unwrap_or_else(PoisonError::into_inner);
         if all.len() == all.capacity() {
@@ -127,6 +134,24 @@ impl Quotas {
         all.insert(key, Arc::downgrade(&quotas));
         quotas
     }
+}
+
+fn pool_key(endpoint: &Endpoint) -> PoolKey {
+    match &endpoint.address {
+        EndpointAddress::Tcp(address) if endpoint.serves_external_clients => {
+            (endpoint.live.id(), address.port(), endpoint.on_behalf_of.as_deref().copied())
+        }
+        EndpointAddress::Tcp(_) | EndpointAddress::Unix(_) => (endpoint.live.id(), 0, None),
+    }
+}
+
+/// Makes room for a connection to the local application that is in no pool, by closing an idle one if necessary. It counts
+/// until the result is dropped. The caller has a slot, so this takes a moment. Cancel-safe.
+pub(crate) async fn make_room(application: &Arc<Cluster>) -> Option<impl Send + use<>> {
+    let quotas = Quotas::shared().for_endpoint(pool_key(application.endpoints.first()?));
+    let granted = tokio::time::timeout(application.params.limits.queue_timeout, quotas.h1.wait(application));
+    let permit = h1::into_permit(granted.await.ok()?)?;
+    Some((permit, quotas))
 }
 
 /// All upstream connections of one worker.
@@ -160,12 +185,7 @@ impl Pools {
 
     /// Returns the pool of `endpoint`; creates it on first use.
     pub(crate) fn for_endpoint(&self, endpoint: &Arc<Endpoint>, cluster: &Cluster) -> Rc<EndpointPool> {
-        let id = match &endpoint.address {
-            EndpointAddress::Tcp(address) if endpoint.serves_external_clients => {
-                (endpoint.live.id(), address.port(), endpoint.on_behalf_of.as_deref().copied())
-            }
-            EndpointAddress::Tcp(_) | EndpointAddress::Unix(_) => (endpoint.live.id(), 0, None),
-        };
+        let id = pool_key(endpoint);
         if let Some(pool) = self.endpoints.borrow().get(&id) {
             // Updates the endpoint's configuration from this snapshot.
             if !Arc::ptr_eq(&pool.endpoint.borrow(), endpoint) {
@@ -179,7 +199,10 @@ impl Pools {
             self.count_caller();
         }
         let quotas = match cluster.params.limits.max_connections {
-            quota::UNLIMITED => Arc::clone(&self.unlimited),
+            // The local application may get a limit later.
+            quota::UNLIMITED if id.2.is_some() || !cluster.live.is_application() => {
+                Arc::clone(&self.unlimited)
+            }
             _ => self.quotas.for_endpoint(id),
         };
         let protocols = self.quotas.protocols(id);
@@ -187,6 +210,16 @@ impl Pools {
         pool.lifelines.has_alternatives.set(cluster.endpoints.len() > 1);
         self.endpoints.borrow_mut().insert(id, Rc::clone(&pool));
         pool
+    }
+
+    /// Returns the link to the sidecar of `endpoint`; opens it if necessary.
+    pub(crate) fn link(&self, endpoint: &Arc<Endpoint>, cluster: &Cluster) -> Rc<Link> {
+        static SIDECAR: LazyLock<u64> =
+            LazyLock::new(|| outrigger_rt::random::seeded(std::process::id().into()).u64(..));
+        let pool = self.for_endpoint(endpoint, cluster);
+        let mut link = pool.link.borrow_mut();
+        link.take_if(|link| !link.is_current(cluster, clock::now()));
+        Rc::clone(link.get_or_insert_with(|| Link::open(endpoint, cluster, *SIDECAR)))
     }
 
     /// Makes room for the connections of a new caller.
@@ -294,6 +327,7 @@ pub(crate) struct EndpointPool {
     lifelines: vanished::Lifelines,
     h1: h1::H1Pool,
     h2: h2::H2Pool,
+    link: RefCell<Option<Rc<Link>>>,
 }
 
 impl EndpointPool {
@@ -313,6 +347,7 @@ impl EndpointPool {
             h1: h1::H1Pool::new(quota::Share::new(Arc::clone(&quotas.h1), limits)),
             h2: h2::H2Pool::new(quota::Share::new(Arc::clone(&quotas.h2), limits)),
             _quotas: quotas,
+            link: RefCell::default(),
             flows: Rc::clone(&pools.flows),
             tls: RefCell::new(cluster.tls.clone()),
             stream_tls: RefCell::default(),
@@ -382,6 +417,12 @@ impl EndpointPool {
     /// Whether the endpoint is itself the inbound listener of a sidecar.
     pub(crate) fn leads_to_sidecar(&self, cluster: &Cluster) -> bool {
         cluster.tls.peer(&self.endpoint.borrow().address).is_some()
+    }
+
+    /// Whether the endpoint has lately shown that its sidecar is too old for conditions.
+    #[inline]
+    pub(crate) fn ignores_conditions(&self, now: Mono) -> bool {
+        self.link.borrow().as_ref().is_some_and(|link| link.is_unsupported(now))
     }
 
     /// Whether it is for one caller, and the last connection of that caller to use it has closed.

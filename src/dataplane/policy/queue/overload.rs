@@ -1,0 +1,111 @@
+//! Whether the requests of one calling service overload an instance for good, and how long they may wait then. A burst is no
+//! overload however long it takes, and neither is a queue that keeps its length while its clients are patient.
+
+use std::time::Duration;
+
+use outrigger_types::Mono;
+
+/// A stretch of work of an instance, in which it has finished several jobs in each slot.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Round {
+    /// The mean time of those jobs.
+    pub(super) job: Duration,
+    /// Whether no slot was free in this round and the one before.
+    pub(super) is_saturated: bool,
+}
+
+/// What one calling service has experienced at an instance.
+#[derive(Debug, Default)]
+pub(super) struct Overload {
+    /// Its waiting requests.
+    pub(super) length: usize,
+    /// Set while the overload lasts.
+    pub(super) max_wait: Option<Duration>,
+    last_arrival: Mono,
+    length_before: usize,
+    /// Rounds in a row in which the queue has grown.
+    growing: u32,
+    /// Rounds in a row in which no request has reached `max_wait`.
+    calm: u32,
+    counts: Counts,
+}
+
+/// Of the current round. Requests wait at several instances and run at one, so those that run are counted apart.
+#[derive(Debug, Default)]
+struct Counts {
+    arrived: u32,
+    left: u32,
+    finished: u32,
+    spoiled: u32,
+    /// The sum of the times after which clients have left or spoiled.
+    patience: Duration,
+}
+
+impl Overload {
+    /// A request begins to wait.
+    pub(super) fn on_arrival(&mut self, now: Mono) {
+        // Rounds do not pass while nothing runs, and the next burst has nothing to do with an old overload.
+        if self.max_wait.is_some_and(|max| now.since(self.last_arrival) > max * PAUSE_FACTOR) {
+            self.max_wait = None;
+        }
+        self.last_arrival = now;
+        self.counts.arrived += 1;
+    }
+
+    /// A client has given up after `waited`, without a slot.
+    pub(super) fn on_left(&mut self, waited: Duration) {
+        self.counts.left += 1;
+        self.counts.patience += waited;
+    }
+
+    /// A request has ended. `spoiled_after` is set if it had waited, and its client gave up while it ran.
+    pub(super) fn on_finished(&mut self, spoiled_after: Option<Duration>) {
+        self.counts.finished += 1;
+        self.counts.spoiled += u32::from(spoiled_after.is_some());
+        self.counts.patience += spoiled_after.unwrap_or_default();
+    }
+
+    /// A request has reached `max_wait`.
+    pub(super) fn on_shed(&mut self) {
+        self.calm = 0;
+    }
+
+    /// Judges a round, at whose end the oldest request has `waited`.
+    pub(super) fn end_round(&mut self, Round { job, is_saturated }: Round, waited: Duration) {
+        let Counts { arrived, left, finished, spoiled, patience } = std::mem::take(&mut self.counts);
+        self.growing = if self.length > self.length_before { self.growing + 1 } else { 0 };
+        self.length_before = self.length;
+        let is_wasted = left + spoiled >= 2 && (10 * left >= arrived || 5 * spoiled >= finished.max(1));
+        let backlog = (job * BACKLOG_JOBS).max(MIN_BACKLOG);
+        if is_saturated && is_wasted && arrived >= finished.max(left) {
+            self.limit_to((patience / (left + spoiled) / PATIENCE_SHARE).max(job));
+        } else if self.growing >= GROWING_ROUNDS && self.length >= MIN_LENGTH && waited > backlog {
+            self.limit_to(backlog);
+        } else {
+            self.calm += 1;
+            self.max_wait = self.max_wait.filter(|_| self.calm <= CALM_ROUNDS).map(|max| max + max / RISE);
+        }
+    }
+
+    /// Whether nothing is lost if it is forgotten.
+    pub(super) fn is_blank(&self) -> bool {
+        self.length == 0 && self.max_wait.is_none()
+    }
+
+    fn limit_to(&mut self, max_wait: Duration) {
+        (self.max_wait, self.calm, self.growing) = (Some(max_wait), 0, 0);
+    }
+}
+
+/// Requests may wait for this part of their clients' patience. The rest is for the job.
+const PATIENCE_SHARE: u32 = 4;
+/// With patient clients, a queue must be this long, this old and growing. Chance hardly does that below a load of 95 %.
+const MIN_LENGTH: usize = 64;
+const BACKLOG_JOBS: u32 = 20;
+const GROWING_ROUNDS: u32 = 3;
+/// Nobody gains if a patient client is rejected after less.
+const MIN_BACKLOG: Duration = Duration::from_secs(1);
+/// The longest wait rises by this part in each round, so that clients that would all be served in the end stop being rejected.
+const RISE: u32 = 16;
+const CALM_ROUNDS: u32 = 4;
+const PAUSE_FACTOR: u32 = 4;
