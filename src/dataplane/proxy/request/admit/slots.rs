@@ -119,7 +119,7 @@ pub(crate) fn note_result(application: &Cluster, result: &AttemptResult, downstr
     };
     match outcome {
         Some(Outcome::Success) => application.live.forget_failures(),
-        Some(Outcome::GatewayError | Outcome::LocalOrigin) => {
+        Some(Outcome::ServerError | Outcome::GatewayError | Outcome::LocalOrigin) => {
             application.live.note_failure(service_id(downstream.caller.as_deref()), clock::now());
         }
         Some(_) | None => {}

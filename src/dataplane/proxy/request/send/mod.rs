@@ -387,8 +387,8 @@ impl RetryLoop<'_> {
         let now = upstream.head_received_at;
         if let Some(declined) = self.declined(&upstream, outgoing) {
             if declined == Declined::Unfit {
-                admission.on_head(StatusCode::SERVICE_UNAVAILABLE, Outcome::GatewayError, None, now);
-                endpoint.live.track_record().note_refused();
+                // The cause may be a 500, which by default concerns the load balancer and no circuit breaker.
+                admission.on_head(StatusCode::SERVICE_UNAVAILABLE, Outcome::ServerError, None, now);
             } else {
                 admission.forget(now);
             }
