@@ -206,3 +206,38 @@ async fn the_access_log_is_opened_anew_on_sigusr1() {
     crate::support::wait_until("/after appears in the new access log", || contains(&path, "/after")).await;
     assert!(!contains(&moved, "/after"));
 }
+
+#[tokio::test]
+async fn a_request_that_waits_at_the_instance_has_that_time_apart_from_work_and_overhead() {
+    let (release, released) = tokio::sync::watch::channel(false);
+    let app = App::script(move |mut connection| {
+        let mut released = released.clone();
+        async move {
+            while connection.request().await.is_some() && released.wait_for(|is| *is).await.is_ok() {
+                connection.send(crate::support::app::ok("done")).await;
+            }
+        }
+    })
+    .await;
+    let service = json!({ "address": app.endpoint(), "protocol": "http1", "concurrency": { "limit": 1 } });
+    let sidecar = Sidecar::start(json!({ "service": service })).await;
+    let first = tokio::spawn(get(sidecar.inbound(), "h", "/first"));
+    sidecar.until_metric("outrigger_slots_taken", &[], 1.0).await;
+    let second = tokio::spawn(get(sidecar.inbound(), "h", "/second"));
+    sidecar.until_metric("outrigger_queue_waiting", &[], 1.0).await;
+    assert_eq!(sidecar.admin_json("/v1/mesh/traffic").await["queues"][0]["waiting"], 1);
+    let session = sidecar.admin_json("/v1/mesh/tap?path=/second").await["session"].clone();
+    release.send_replace(true);
+    assert_eq!([first.await.unwrap().status, second.await.unwrap().status], [200; 2]);
+
+    assert!(sidecar.logged("/first").await["queue_ms"].is_null());
+    let line = sidecar.logged("/second").await;
+    let [queue, upstream, overhead, ttfb] =
+        ["queue_ms", "upstream_ms", "overhead_us", "ttfb_ms"].map(|key| line[key].as_f64().unwrap());
+    assert!(queue > 0.0 && (queue + upstream + overhead / 1e3 - ttfb).abs() < 0.01, "{line}");
+    let tapped =
+        sidecar.admin_json(&format!("/v1/mesh/tap?path=/second&session={}", session.as_str().unwrap())).await;
+    assert_eq!(tapped["items"][0]["queue_ms"], line["queue_ms"], "{tapped}");
+    assert_eq!(sidecar.metric("outrigger_queue_waiting", &[]).await, 0.0);
+    assert_eq!(sidecar.metric("outrigger_queue_wait_seconds_count", &[]).await, 1.0);
+}

@@ -262,14 +262,12 @@ impl RequestRecord {
     }
 
     /// Records that the request has waited for a slot or a first instance. That time is neither overhead nor work.
-    #[allow(dead_code, reason = "the queue calls it")]
     pub(crate) fn add_wait(&mut self, began: Mono, ended: Mono) {
         self.queued.add(began, ended);
     }
 
     /// Records that this sidecar has declined the request (ADR 0085). Dropping the record then writes nothing, because the
     /// request is recorded where it runs.
-    #[allow(dead_code, reason = "the queue calls it")]
     pub(crate) fn mute(&mut self) {
         self.is_muted = true;
     }
