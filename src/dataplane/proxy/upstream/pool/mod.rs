@@ -338,14 +338,14 @@ impl EndpointPool {
         protocols: Arc<KnownProtocols>,
         pools: &Pools,
     ) -> Self {
-        let limits = &cluster.params.limits;
+        let may_be_limited = !Arc::ptr_eq(&quotas, &pools.unlimited);
         Self {
             endpoint: RefCell::new(endpoint),
             idle_timeout: Cell::default(),
             is_member: cluster.params.source == EndpointSource::Mesh,
             lifelines: vanished::Lifelines::default(),
-            h1: h1::H1Pool::new(quota::Share::new(Arc::clone(&quotas.h1), limits)),
-            h2: h2::H2Pool::new(quota::Share::new(Arc::clone(&quotas.h2), limits)),
+            h1: h1::H1Pool::new(quota::Share::new(Arc::clone(&quotas.h1), may_be_limited)),
+            h2: h2::H2Pool::new(quota::Share::new(Arc::clone(&quotas.h2), may_be_limited)),
             _quotas: quotas,
             link: RefCell::default(),
             flows: Rc::clone(&pools.flows),

@@ -277,11 +277,11 @@ pub(super) struct Share<T> {
 }
 
 impl<T: 'static> Share<T> {
-    pub(super) fn new(quota: Arc<Quota<T>>, limits: &Limits) -> Self {
+    pub(super) fn new(quota: Arc<Quota<T>>, may_be_limited: bool) -> Self {
         Self {
             quota,
             max_connections: Cell::new(UNLIMITED),
-            is_alerted: Cell::new(limits.max_connections != UNLIMITED),
+            is_alerted: Cell::new(may_be_limited),
             subscription: Cell::default(),
         }
     }
