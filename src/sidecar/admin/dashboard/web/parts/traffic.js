@@ -94,11 +94,8 @@ export function callTable(name, calls) {
   /** @param {Call} call */
   const cell = ({ from, to, traffic, effect }) => [
     h("a", { href: selectionLink({ from, to }) }, callName({ from, to })),
-    aside(
-      traffic?.reason
-        ? reasonText(traffic.reason)
-        : (effect ?? (traffic && (queueing(traffic) || throughput(traffic)))),
-    ),
+    aside(traffic?.reason ? reasonText(traffic.reason) : (effect ?? (traffic && throughput(traffic)))),
+    aside(traffic && queueing(traffic)),
   ];
   return table(name, rows, { key: ({ id }) => id, none: "No calls seen.", first: 15 }, [
     { title: "Call", kind: "long", cell, sort: callName },
