@@ -252,24 +252,48 @@ async fn a_client_disconnect_cancels_its_request() {
     assert_eq!(line["flag"], "downstream_closed", "{line}");
 }
 
+/// Long enough for a close to look like a client that gives up.
+const PATIENCE: Duration = Duration::from_millis(400);
+
 #[tokio::test]
-#[ignore = "full level: the gate has another client that disconnects"]
-async fn an_http1_half_close_counts_as_a_client_disconnect() {
-    // A close and a half-close look the same until data is sent, and the sidecar must not wait for that.
+async fn a_keep_alive_client_that_gives_up_has_abandoned_its_request_and_one_that_half_closes_gets_its_response()
+ {
     let app = App::script(|mut connection| async move {
-        while connection.request().await.is_some() {
-            connection.until_closed().await;
-        }
+        connection.request().await;
+        // Shorter than the time for which a client that closes with its request is not probed.
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        connection.send(ok("late")).await;
     })
     .await;
     let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
+    let (mut leaving, mut staying) =
+        (Client::connect(sidecar.outbound()).await, Client::connect(sidecar.outbound()).await);
+    leaving.send("GET /leaves HTTP/1.1\r\nhost: h\r\n\r\n").await;
+    staying.send("GET /stays HTTP/1.1\r\nhost: h\r\n\r\n").await;
+    wait_until("both requests have arrived", || app.requests().len() == 2).await;
+    tokio::time::sleep(PATIENCE).await;
+    drop(leaving);
+    staying.half_close().await;
+    assert_eq!(staying.response().await.text(), "late");
+    assert_eq!(sidecar.logged("/leaves").await["flag"], "downstream_closed");
+    assert_eq!(sidecar.logged("/stays").await["status"], 200);
+}
+
+#[tokio::test]
+async fn the_request_of_a_client_that_closes_at_once_is_delivered() {
+    // The request waits for the first health check.
+    let app = App::script(|mut connection| async move {
+        connection.request().await;
+        tokio::time::sleep(Duration::from_millis(700)).await;
+        connection.send(ok("")).await;
+    })
+    .await;
+    let check = json!({ "services": { "api": { "health_check": { "path": "/healthz" } } } });
+    let sidecar = Sidecar::start(with(api(&[app.endpoint()]), check)).await;
     let mut client = Client::connect(sidecar.outbound()).await;
-    client.send("GET /half HTTP/1.1\r\nhost: h\r\n\r\n").await;
-    wait_until("the sidecar connects to the endpoint", || app.open() == 1).await;
-    client.half_close().await;
-    client.closed().await;
-    wait_until("the request is cancelled at the endpoint", || app.open() == 0).await;
-    assert_eq!(sidecar.logged("/half").await["flag"], "downstream_closed");
+    client.send("POST /event HTTP/1.1\r\nhost: h\r\ncontent-length: 2\r\n\r\nhi").await;
+    drop(client);
+    wait_until("it arrives", || app.requests().iter().any(|request| request.target() == "/event")).await;
 }
 
 #[tokio::test]

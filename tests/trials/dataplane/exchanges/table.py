@@ -18,7 +18,7 @@ CLOSE, KEEP_ALIVE, EXPECT = ("Connection", "close"), ("Connection", "keep-alive"
 ALL, HTTP1, WITH_CHUNKS = (HTTP10, HTTP11, HTTP2), (HTTP10, HTTP11), (HTTP11, HTTP2)
 # A sidecar that only gives up after 5 s misses the first; one that gives up on half-closed clients, the second.
 CANCELLED_WITHIN_SECONDS, SLOW_RESPONSE_SECONDS = 4, 6
-# An HTTP/1 client that closes without having announced it gets this long at its own sidecar, and no more at the next.
+# An HTTP/1 client that closes at once, without having announced it, is probed after this time by its own sidecar.
 HALF_CLOSE_SECONDS = 5
 PIECE, PIECES, UPLOAD_SECONDS = "x" * 10_000, 30, 3
 UPLOAD_LENGTH = ("Content-Length", str(len(PIECE) * PIECES))
@@ -294,8 +294,7 @@ LEAVING = [case for name, fields, clients in CONNECTIONS for case in (
            patient)
       for forms in (request("GET /", *fields), request("POST /", *fields, LENGTH, body=BODY))
       for seconds in (2, SLOW_RESPONSE_SECONDS)
-      for patient in [tuple(client for client in clients if client in HTTP1
-                            and (seconds < HALF_CLOSE_SECONDS or is_last_request(client, fields)))] if patient),
+      for patient in [tuple(client for client in clients if client in HTTP1)]),
 )]
 UPLOADS = [
     Case("upload: goes on after the response, with a length", partial(upload_after_response, [UPLOAD_LENGTH])),

@@ -26,6 +26,7 @@ use super::{
     target::rewrite,
 };
 use outrigger_net::{AfterEnd, Stream};
+use outrigger_rt::clock;
 
 /// Placeholder request that the codec gets instead of a rejected head. The service recognises it by
 /// [`ActiveRequest::reject`](super::ActiveRequest::reject), never by its text.
@@ -367,11 +368,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
         let received = &buf.filled()[start..];
         if received.is_empty() {
             self.has_ended = true;
+            let had_inserts = self.state.inserts().has_pending();
             match self.scanner.phase() {
                 Phase::Head => self.state.truncated.set(true),
                 // The client may close its sending direction and wait for the response. The codec would treat that as a
                 // disconnect.
-                Phase::Closing | Phase::Idle if self.state.on_half_close() => {
+                Phase::Closing | Phase::Idle if self.state.on_half_close(clock::now()) => {
+                    // The codec's next flush writes the probe. A local client resets at once, so look again after that.
+                    if !had_inserts && self.state.inserts().has_pending() {
+                        cx.waker().wake_by_ref();
+                    }
                     // After the end of the stream, reads do not report a reset.
                     let tcp = (self.socket)(&self.io).and_then(Stream::tcp);
                     if tcp.is_none_or(|tcp| tcp.peer_addr().is_ok()) {

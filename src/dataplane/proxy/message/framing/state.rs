@@ -134,7 +134,7 @@ pub struct ConnState {
     graceful_since: Cell<Option<Mono>>,
     /// Since when the client has closed its sending direction while a response is pending.
     half_closed_at: Cell<Option<Mono>>,
-    /// When that client is probed next; `None` if it has left, or did not announce its last request.
+    /// When that client is probed next; `None` if it has left.
     next_probe: Cell<Option<Mono>>,
     inserts: Rc<Inserts>,
     /// Whether the service has returned the response to the last request.

@@ -143,7 +143,7 @@ fn a_half_closed_client_that_reads_late_has_the_time_of_any_other() {
     let bench = Bench::new();
     bench.state.enter_phase(Phase::Idle);
     bench.with_waker(|cx| bench.state.writer.record_blocked(cx, bench.clock.get()));
-    assert!(bench.state.on_half_close());
+    assert!(bench.state.on_half_close(bench.clock.get()));
     assert_eq!((bench.sweep(300), bench.state.read_state.get()), (None, ReadState::Open));
     assert_eq!(bench.sweep(301), Some(Expired::Write));
 }
@@ -161,15 +161,42 @@ fn idleness_counts_from_the_last_byte_or_response() {
 }
 
 #[test]
-fn a_half_closed_client_gets_a_grace_period_for_its_response() {
+fn a_half_closed_client_gets_a_grace_period_for_the_rest_of_its_response() {
     let bench = Bench::new();
-    assert!(!bench.state.on_half_close());
+    assert!(!bench.state.on_half_close(bench.clock.get()));
     let _request = bench.state.begin_request();
-    assert!(bench.state.on_half_close());
+    bench.state.begin_response();
+    assert!(bench.state.on_half_close(bench.clock.get()));
     assert_eq!(bench.sweep(5), None);
-    assert!(bench.state.on_half_close());
+    assert!(bench.state.on_half_close(bench.clock.get()));
     assert_eq!((bench.state.read_state.get(), bench.sweep(6)), (ReadState::Open, None));
     assert_eq!(bench.state.read_state.get(), ReadState::Eof);
+}
+
+#[test]
+fn a_client_that_closes_well_after_its_request_is_probed_at_once() {
+    let millis = |count| Mono::ZERO.after(Duration::from_millis(count));
+    for phase in [Phase::Idle, Phase::Closing] {
+        for (coarse, precise, is_probed) in [(100, 200, true), (100, 110, false), (0, 900, false)] {
+            let bench = Bench::new();
+            let _request = bench.state.begin_request();
+            bench.state.enter_phase(phase);
+            bench.clock.set(millis(coarse));
+            assert!(bench.state.on_half_close(millis(precise)));
+            assert_eq!(bench.state.inserts.has_pending(), is_probed, "{phase:?} {coarse} {precise}");
+        }
+    }
+}
+
+#[test]
+fn a_half_closed_client_that_keeps_its_connection_alive_is_probed_instead_of_cut_off() {
+    let bench = Bench::new();
+    let _request = bench.state.begin_request();
+    bench.state.enter_phase(Phase::Idle);
+    assert!(bench.state.on_half_close(bench.clock.get()));
+    assert_eq!((bench.sweep(4), bench.state.inserts.has_pending()), (None, false));
+    assert_eq!((bench.sweep(6), bench.state.inserts.has_pending()), (None, true));
+    assert_eq!(bench.state.read_state.get(), ReadState::Open);
 }
 
 #[test]
@@ -177,7 +204,7 @@ fn a_half_closed_client_does_not_expire_if_it_asked_to_close_the_connection() {
     let bench = Bench::new();
     let _request = bench.state.begin_request();
     bench.state.enter_phase(Phase::Closing);
-    assert!(bench.state.on_half_close());
+    assert!(bench.state.on_half_close(bench.clock.get()));
     assert_eq!((bench.sweep(1000), bench.state.read_state.get()), (None, ReadState::Open));
 }
 
@@ -188,7 +215,7 @@ fn a_half_closed_client_that_asked_to_close_is_probed_until_its_response_begins(
         let _request = bench.state.begin_request();
         bench.state.enter_phase(Phase::Closing);
         bench.state.is_responding.set(is_responding);
-        assert!(bench.state.on_half_close());
+        assert!(bench.state.on_half_close(bench.clock.get()));
         assert_eq!(bench.sweep(2), None);
         assert_eq!(bench.state.inserts.has_pending(), !is_responding);
     }
@@ -201,7 +228,7 @@ fn a_client_that_closes_in_the_middle_of_its_last_response_has_left() {
     bench.state.enter_phase(Phase::Closing);
     bench.state.begin_response();
     assert_eq!(bench.sweep(2), None);
-    assert!(bench.state.on_half_close());
+    assert!(bench.state.on_half_close(bench.clock.get()));
     assert_eq!((bench.sweep(8), bench.state.read_state.get()), (None, ReadState::Eof));
 }
 

@@ -107,15 +107,19 @@ impl ConnState {
     }
 
     /// Called when the client closed its sending direction after a request. Returns whether it may be waiting for a
-    /// response, or for the rest of one.
-    pub(in crate::message::framing) fn on_half_close(&self) -> bool {
+    /// response, or for the rest of one. `precise_now` is the time, which the coarse clock lags behind.
+    pub(in crate::message::framing) fn on_half_close(&self, precise_now: Mono) -> bool {
         let is_waiting = self.owes_response();
         let now = self.clock.get();
         if is_waiting && self.half_closed_at.get().is_none() {
-            let has_left =
-                self.is_responding.get() && now.since(self.reader.last_transfer.get()) > HALF_CLOSE_WITHIN;
-            let is_last = self.phase.get() == Phase::Closing;
-            self.next_probe.set((is_last && !has_left).then(|| now.after(FIRST_PROBE)));
+            let received = self.reader.last_transfer.get();
+            let has_left = self.is_responding.get() && now.since(received) > HALF_CLOSE_WITHIN;
+            let first = if self.phase.get() == Phase::Closing { FIRST_PROBE } else { HALF_CLOSE_TIMEOUT };
+            self.next_probe.set((!has_left).then(|| now.after(first)));
+            // The first condition holds off a worker that is so busy that its coarse clock stands still.
+            if now > received && precise_now.since(received) > GIVES_UP_AFTER && self.is_awaited() {
+                self.inserts.add_probe();
+            }
         }
         self.half_closed_at.set(self.half_closed_at.get().or(Some(now)).filter(|_| is_waiting));
         is_waiting
@@ -124,18 +128,24 @@ impl ConnState {
     /// Whether a client that closed its sending direction is assumed to have left. Sends the probes.
     fn has_half_close_expired(&self, now: Mono) -> bool {
         let Some(since) = self.half_closed_at.get() else { return false };
-        let Some(next_probe) = self.next_probe.get() else {
+        let is_patient = self.phase.get() == Phase::Closing || self.is_awaited();
+        let Some(next_probe) = self.next_probe.get().filter(|_| is_patient) else {
             // The kernel of a client that has left would reset the connection, and not let writes wait.
             let silence = now.since(since.max(self.writer.last_transfer.get()));
             return silence > HALF_CLOSE_TIMEOUT && !self.is_write_blocked();
         };
-        if now >= next_probe && self.active.get() > 0 && !self.is_responding.get() {
+        if now >= next_probe && self.is_awaited() {
             self.inserts.add_probe();
             self.next_probe.set(Some(now.after(PROBE_INTERVAL)));
         }
         // The guard writes the probe, and looks for the reset.
         self.reader.task.wake();
         false
+    }
+
+    /// Whether the service works on a request, and has not begun its response.
+    fn is_awaited(&self) -> bool {
+        self.active.get() > 0 && !self.is_responding.get()
     }
 
     /// Whether an idle connection that should close has stayed open long enough for a request on its way.
@@ -203,15 +213,18 @@ impl ConnState {
 /// request on its way; a request within this time gets a response with `Connection: close`.
 const IDLE_CLOSE_DELAY: Duration = Duration::from_secs(1);
 
-/// How long a client that closed its sending direction is assumed to wait for the response to its last request. A
-/// client that disconnected looks the same, and its request must not run forever. Starts at the last bytes of a
-/// response.
+/// How long a client that closed its sending direction is assumed to wait for more of its response. A client that
+/// disconnected looks the same, and its request must not run forever. Starts at the last bytes of a response.
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A client that announced its last request has no such limit. It is sent the first bytes of its response instead, one
-/// at a time: if it has disconnected, its kernel replies with a reset. The first probe leaves time to deliver the request
-/// of a client that wants no response.
+/// There is no such limit before the response, and none for a client that announced its last request. The client is sent
+/// the first bytes of its response instead, one at a time: if it has disconnected, its kernel replies with a reset. The
+/// first probe leaves time to deliver the request of a client that wants no response. It comes after this time if the request
+/// was announced as the last, and otherwise after [`HALF_CLOSE_TIMEOUT`].
 const FIRST_PROBE: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// A client that closes this long after its request has probably given up, and is probed at once. More than one step of the
+/// coarse clock, which has the time of the request, and less than a timeout of 200 ms.
+const GIVES_UP_AFTER: Duration = Duration::from_millis(150);
 /// A client that half-closes does so with its request. One that closes during the response, later than this, has left.
 const HALF_CLOSE_WITHIN: Duration = Duration::from_millis(250);
 /// After this time without a request, an HTTP/1 connection frees the buffers of its codec.
