@@ -135,7 +135,10 @@ fn named<'r>(
     succession: &Succession,
 ) -> RequestFilter {
     let mut filter = RequestFilter::default();
-    for Record { kind, name, .. } in changed {
+    for record @ Record { kind, name, .. } in changed {
+        if record.has_concurrency() && **name == *local {
+            filter.inbound.insert(local.to_owned());
+        }
         match kind {
             RecordKind::Route => drop(filter.routes.insert(name.to_string())),
             RecordKind::Policy | RecordKind::Canary => {

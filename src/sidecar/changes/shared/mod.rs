@@ -8,6 +8,7 @@ mod limit_effect;
 mod local_copy;
 mod neighbours;
 mod no_effect;
+mod older_release;
 mod recent_changes;
 pub(crate) mod rollouts;
 mod route_effect;

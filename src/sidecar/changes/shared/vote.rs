@@ -20,6 +20,7 @@ use super::{
     limit_effect::{self, Load, Observed},
     neighbours::other_sidecars,
     no_effect::{self, Verdicts},
+    older_release::NewSettings,
     route_effect::{Effect, TotalEffect, captures, reroutes},
     rule_effect::{self, changes_rules},
     verdict::{MAX_WAIT, Verdict, judge},
@@ -363,15 +364,24 @@ impl Voter {
             *count += 1;
             *count
         });
-        others.truncate(MAX_VOTERS);
-        let not_asked = voters - others.len();
-        let mut queries = JoinSet::new();
+        let (new_settings, mut queries) = (NewSettings::of(records, changed), JoinSet::new());
+        for (_, facts) in others.split_off(MAX_VOTERS.min(others.len())) {
+            if let Some(unreadable) = new_settings.unreadable_for(&facts) {
+                queries.spawn(async move { Some((unreadable.vote(&facts, None), Prediction::default())) });
+            }
+        }
+        let not_asked = voters - others.len() - queries.len();
         if let Some(mesh) = &self.state.running().bundle.mesh {
             let timeout = attempt_timeout(entries.len(), changed.len(), silence);
             let canvass =
                 Arc::new(Canvass { calls: calls.clone(), profile: mesh.profile, ballots, timeout, silence });
             for (member, facts) in others {
-                queries.spawn(Arc::clone(&canvass).vote_of(member, facts));
+                let (canvass, unreadable) = (Arc::clone(&canvass), new_settings.unreadable_for(&facts));
+                queries.spawn(async move {
+                    let (vote, effect) = canvass.vote_of(member, Arc::clone(&facts)).await?;
+                    let replaced = unreadable.map(|unreadable| unreadable.vote(&facts, Some(&vote)));
+                    Some((replaced.unwrap_or(vote), effect))
+                });
             }
         }
         (queries, not_asked)

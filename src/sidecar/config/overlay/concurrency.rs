@@ -1,7 +1,7 @@
 //! `concurrency` in a shared policy. Like `egress`, it is for the sidecars of the service itself, so it does not go through
 //! the tree of the file.
 
-use super::{Record, RecordKind, RecordStatus, no_findings, only};
+use super::{Record, RecordKind, RecordStatus, no_findings, only, policy_keys::CONCURRENCY as KEY};
 use crate::{
     Config,
     codec::Codec as _,
@@ -11,8 +11,6 @@ use crate::{
     tree::Node,
 };
 use outrigger_types::kubernetes::is_port_name;
-
-pub(super) const KEY: &str = "concurrency";
 
 impl Record {
     /// Whether this is a policy that limits the requests of each instance of its service.

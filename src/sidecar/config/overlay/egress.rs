@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::{ALL_SERVICES, Record, RecordKind, RecordStatus, Succession, only};
+use super::{ALL_SERVICES, Record, RecordKind, RecordStatus, Succession, only, policy_keys::EGRESS as KEY};
 use crate::{
     Config, Findings,
     codec::Codec as _,
@@ -14,8 +14,6 @@ use crate::{
 };
 use outrigger_policy::egress::EgressParams;
 use outrigger_types::kubernetes::is_port_name;
-
-pub(super) const KEY: &str = "egress";
 
 impl Record {
     /// Whether this is a policy with a list of allowed hosts.

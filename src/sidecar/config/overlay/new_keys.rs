@@ -1,13 +1,13 @@
 //! What sidecars of the previous release cannot read in a shared entry. They ignore such an entry as a whole.
 
-use super::{Record, RecordKind, concurrency};
+use super::{Record, RecordKind, policy_keys::CONCURRENCY};
 use crate::{sections::resilience::AUTO, tree::Node};
 
 impl Record {
     /// The first setting of this entry that release 0.5 does not know.
     pub fn setting_of_0_6(&self) -> Option<&'static str> {
         let keys: &[&'static str] = match self.kind {
-            RecordKind::Policy => &[concurrency::KEY, "wait_for_instance"],
+            RecordKind::Policy => &[CONCURRENCY, "wait_for_instance"],
             RecordKind::Route => &["failover"],
             RecordKind::Intention | RecordKind::Limit | RecordKind::Canary => return None,
         };

@@ -1,6 +1,6 @@
 //! The keys of a service that a shared policy may set. Address and protocol can only be set in the file.
 
-use super::{Record, RecordKind, concurrency, egress};
+use super::{Record, RecordKind};
 use crate::{
     codes,
     report::{Report, error},
@@ -15,8 +15,10 @@ pub const ALL_SERVICES: &str = "*";
 const FILE_ONLY_KEYS: [&str; 7] =
     ["endpoints", "dns", "dns_refresh", "instances_of", "protocol", "tls", "send_proxy_protocol"];
 
+pub(super) const EGRESS: &str = "egress";
+pub(super) const CONCURRENCY: &str = "concurrency";
 /// Keys of a policy that the sidecars of its service apply, not those of the callers.
-pub(super) const INSTANCE_KEYS: [&str; 2] = [egress::KEY, concurrency::KEY];
+pub(super) const INSTANCE_KEYS: [&str; 2] = [EGRESS, CONCURRENCY];
 
 impl Record {
     /// Whether this is the policy of one service, and has nothing for its callers.

@@ -26,6 +26,7 @@ use outrigger_console::{
                   Examples:\n  \
                   outrigger policies ls\n  \
                   outrigger policies set api timeout=1s retry.attempts=1\n  \
+                  outrigger policies set api concurrency.limit=4\n  \
                   outrigger policies set '*' timeout=10s\n  \
                   outrigger policies unset api timeout\n  \
                   outrigger policies put api -f api.yaml\n  \

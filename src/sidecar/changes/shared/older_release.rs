@@ -1,0 +1,106 @@
+//! Objects for sidecars of the previous release to entries that they cannot read. Their own votes are not enough: they may be
+//! silent or not be asked, and an instance does not know that the policy of its service can concern it.
+
+use std::collections::HashSet;
+
+use outrigger_api::shared::Vote;
+use outrigger_config::{Record, RecordKind, Succession};
+use outrigger_membership::Facts;
+use outrigger_types::{FEATURES, KEYS_OF_0_6};
+
+/// The changed entries that have a setting of release 0.6.
+pub(super) struct NewSettings<'r> {
+    entries: Vec<(&'r Record, &'static str)>,
+    succession: Succession,
+}
+
+/// Why a sidecar would ignore an entry.
+pub(super) struct Unreadable {
+    reason: String,
+    /// Whether the entry is the policy of its own service.
+    is_instance: bool,
+}
+
+impl<'r> NewSettings<'r> {
+    pub(super) fn of(records: &'r [Record], changed: &HashSet<String>) -> Self {
+        let changed = records.iter().filter(|record| changed.contains(&record.key()));
+        let entries = changed.filter_map(|record| Some((record, record.setting_of_0_6()?))).collect();
+        Self { entries, succession: Succession::of(records) }
+    }
+
+    /// `None` if the member with `facts` can read all entries that may apply to it.
+    pub(super) fn unreadable_for(&self, Facts { service, node, tags, .. }: &Facts) -> Option<Unreadable> {
+        if tags.get(FEATURES).is_some_and(|all| all.split(' ').any(|one| one == KEYS_OF_0_6)) {
+            return None;
+        }
+        let is_own = |record: &Record| record.kind == RecordKind::Policy && record.name == *service;
+        let applying = self
+            .entries
+            .iter()
+            .filter(|(record, _)| record.may_apply_to(&self.succession, service, node, tags));
+        let (record, setting) = applying.min_by_key(|(record, _)| !is_own(record))?;
+        let reason = format!(
+            "it runs a release before 0.6, which does not know `{setting}` and would ignore all of `{}`; upgrade it first",
+            record.key()
+        );
+        Some(Unreadable { reason, is_instance: is_own(record) })
+    }
+}
+
+impl Unreadable {
+    /// The vote of the sidecar with `facts`. `own` is the one that it has given, if it was asked.
+    pub(super) fn vote(self, facts: &Facts, own: Option<&Vote>) -> Vote {
+        // It also rejects unknown keys in entries that are for others.
+        let is_unconcerned = own.is_some_and(|vote| !vote.concerned && vote.vote != "untold");
+        let concerned = self.is_instance || !is_unconcerned;
+        Vote {
+            node: facts.node.to_string(),
+            service: facts.service.to_string(),
+            vote: if concerned { "no" } else { "yes" }.to_owned(),
+            reason: concerned.then_some(self.reason),
+            concerned,
+            findings: Vec::new(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::{audience::tests::facts, json::parsed};
+    use outrigger_types::{ALL_FEATURES, Tags};
+
+    /// The vote of a member on `policies/pdf`, if it is replaced. `own` is its own vote, and whether it is concerned.
+    fn vote(text: &'static str, member: &Facts, own: Option<(&str, bool)>) -> Option<String> {
+        let records = [Record::from_key("policies/pdf", text.into()).unwrap()];
+        let unreadable = NewSettings::of(&records, &[records[0].key()].into()).unreadable_for(member)?;
+        let own: Option<Vote> = own
+            .map(|(vote, concerned)| parsed(&json!({ "node": "a", "vote": vote, "concerned": concerned })));
+        Some(unreadable.vote(member, own.as_ref()).vote)
+    }
+
+    #[test]
+    fn older_instances_and_callers_object_to_a_new_key_whatever_they_say() {
+        for (service, own, expected) in [
+            ("pdf", Some(("no", false)), "no"),
+            ("web", Some(("no", true)), "no"),
+            ("web", Some(("silent", true)), "no"),
+            ("web", None, "no"),
+            ("web", Some(("no", false)), "yes"),
+        ] {
+            let found = vote("concurrency: { limit: 4 }", &facts(service, "eu"), own);
+            assert_eq!(found.as_deref(), Some(expected), "{service} {own:?}");
+        }
+    }
+
+    #[test]
+    fn nobody_objects_for_a_sidecar_that_can_read_what_applies_to_it() {
+        let old = facts("pdf", "eu");
+        let new = Facts { tags: Tags::new([(FEATURES.to_owned(), ALL_FEATURES.to_owned())]), ..old.clone() };
+        assert_eq!(vote("concurrency: { limit: 4 }", &new, None), None);
+        assert_eq!(vote("timeout: 1s", &old, None), None);
+        assert_eq!(vote("{ wait_for_instance: 1s, only: { zones: [us] } }", &old, None), None);
+    }
+}
