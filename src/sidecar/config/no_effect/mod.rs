@@ -45,6 +45,12 @@ pub(super) fn warn(root: &Node, config: &Config, report: &mut Report) {
             None => for_all = Some(cancelled),
         }
     }
+    if let Some(defaults) = root.get("defaults") {
+        application::cancelled_defaults(config).report(defaults, &SERVICE_DEFAULTS, report);
+    }
+    if let Some(entry) = written.get(&*directory.local.name) {
+        application::cancelled_in_own_service(config).report(&entry.value, &SERVICE_DEFAULTS, report);
+    }
     // A mesh has services that the file does not know.
     if let (Some(defaults), Some(mut for_all), None) = (root.get("defaults"), for_all, &config.mesh) {
         if directory.local.address.is_some() {

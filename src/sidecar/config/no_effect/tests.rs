@@ -234,7 +234,9 @@ fn other_keys_of_a_route_name_what_cancels_them() {
 #[test]
 fn keys_of_the_application_need_inbound_requests() {
     let closed = "listeners: { inbound: { enabled: false } }";
-    let cases: [(&str, &str, &[&str]); 8] = [
+    let cases: [(&str, &str, &[&str]); 10] = [
+        ("protocol: tcp, concurrency: { limit: 4 }", "", &[]),
+        ("protocol: tcp, concurrency: { limit: 4, mode: enforce }", "", &["concurrency.mode", "protocol"]),
         ("rate_limit: { rate: 1/s }", "", &[]),
         ("rate_limit: { rate: 1/s }", closed, &["rate_limit", "listeners.inbound"]),
         ("rate_limit: { rate: 1/s, key: source_service }", "", &["key", "mtls.mode"]),
@@ -251,6 +253,30 @@ fn keys_of_the_application_need_inbound_requests() {
     for (keys, more, names) in cases {
         let service = format!("service: {{ name: web, address: 127.0.0.1:80, {keys} }}");
         assert_warns(&format!("{service}\nmtls: {{ mode: disabled }}\n{more}"), names);
+    }
+}
+
+#[test]
+fn a_limit_that_misses_the_application_names_the_key_that_reaches_it() {
+    let limits = "limits: { max_connections: 4 }";
+    let service = |name: &str, keys: &str| format!("services: {{ {name}: {{ {TWO}, {keys} }} }}\n");
+    let route = |name: &str| format!("routes: [{{ service: {name} }}]\n");
+    for (more, is_reported) in [
+        (format!("defaults: {{ {limits} }}"), true),
+        ("defaults: { circuit_breaker: { consecutive_errors: 3 } }".to_owned(), true),
+        ("defaults: { timeout: 1s }".to_owned(), false),
+        (format!("{}{}defaults: {{ {limits} }}", route("api"), service("api", "")), false),
+        (service("web", limits), true),
+        (route("web") + &service("web", limits), false),
+        (route("api") + &service("api", "concurrency: { limit: 4 }"), true),
+    ] {
+        let text =
+            format!("service: {{ name: web, address: 127.0.0.1:80 }}\nmtls: {{ mode: disabled }}\n{more}");
+        let (_, found) = parse("a.yaml", &text, &ProcessEnvironment).unwrap();
+        let names_key = |help: &String| help.contains("`service.concurrency.limit`");
+        let found: Vec<bool> =
+            found.items().iter().map(|item| item.help.as_ref().is_some_and(names_key)).collect();
+        assert_eq!(found, vec![true; usize::from(is_reported)], "{more}");
     }
 }
 
