@@ -134,7 +134,7 @@ impl Cluster {
 
     /// The endpoints of `selection` for a request that finds no available one outside of `tried`: those that pass their
     /// health checks, or else all others. There are none with `panic_threshold: 0`, where requests are rejected instead.
-    /// With `only_healthy` they are healthy.
+    /// With `only_healthy` they are healthy, and so they are while the request should wait for a first check.
     pub fn last_resorts(
         &self,
         selection: SelectionId,
@@ -144,8 +144,8 @@ impl Cluster {
         let untried = self.endpoints.iter().enumerate().filter(move |(index, endpoint)| {
             self.params.has_last_resort() && !tried.contains(index) && selection.contains(endpoint)
         });
-        let takes_failing =
-            !self.params.only_healthy && !untried.clone().any(|(_, one)| one.live.is_healthy());
+        let takes_failing = !self.params.only_healthy
+            && !untried.clone().any(|(_, one)| one.live.is_healthy() || one.live.expects_check());
         untried.filter(move |(_, one)| takes_failing || one.live.is_healthy()).map(|(index, _)| index)
     }
 
@@ -181,8 +181,13 @@ impl Cluster {
     /// Index of the endpoint of `selection` that holds the session of a client, unless it is unhealthy, unreachable or down.
     /// An open circuit or an ejection does not count: they may be due to the requests of other clients.
     pub fn find_session(&self, selection: SelectionId, session: SessionId, now: Mono) -> Option<usize> {
+        // A sidecar that has just started must not move sessions.
+        let is_starting =
+            || !self.params.only_healthy && now.since(self.live.built_at()) < self.params.connect_timeout;
         let may_serve = |one: &Endpoint| {
-            (one.eligible(now) || (one.live.is_healthy() && one.live.is_reachable()))
+            (one.eligible(now)
+                || (one.live.is_healthy() && one.live.is_reachable())
+                || (one.live.awaits_check() && is_starting()))
                 && !(one.live.track_record().is_down(now) && self.has_better(selection, one, now))
         };
         self.session_endpoint(selection, session).filter(|index| may_serve(&self.endpoints[*index]))
@@ -260,7 +265,9 @@ impl Cluster {
     /// Divides the traffic by the state of the endpoints at `now`, and decides on panic mode. Only the control runtime
     /// calls it.
     pub fn update_shares(&self, now: Mono) -> LoadChanges {
-        let update = |part: &Selection| part.update_shares(&self.params, self.zone.as_deref(), now);
+        let update = |part: &Selection| {
+            part.update_shares(&self.params, self.zone.as_deref(), self.panic_threshold(part), now)
+        };
         let Selections(all, subsets) = &self.selections;
         let panic = update(all);
         for subset in subsets {
@@ -271,6 +278,16 @@ impl Cluster {
             panic: (self.live.panic.swap(panic, Relaxed) != 0) != (panic != 0),
             failover: self.live.failing_over.swap(failing_over, Relaxed) != failing_over,
         }
+    }
+
+    /// The percentage of healthy endpoints below which `selection` is in panic mode at present; 0 if it cannot be.
+    fn panic_threshold(&self, selection: &Selection) -> u8 {
+        // It does not begin before all first results are known.
+        if self.params.only_healthy || (self.awaits_checks() && !self.live.in_panic()) {
+            return 0;
+        }
+        let has_healthy = || selection.endpoints().any(|one| one.live.is_healthy());
+        self.params.panic_threshold_percent.unwrap_or_else(|| if has_healthy() { 0 } else { 100 })
     }
 
     /// Counts the endpoints, divides the traffic by their state at `now`, and warms up endpoints that have recovered.

@@ -43,6 +43,8 @@ pub struct EndpointLive {
     healthy: AtomicBool,
     /// Whether it only counts as unhealthy because its first check has not ended.
     awaits_check: AtomicBool,
+    /// Whether a request has waited for that check in vain.
+    is_check_overdue: AtomicBool,
     /// [`ClusterParams::only_healthy`](super::ClusterParams::only_healthy), for connections that outlive their snapshot.
     only_healthy: AtomicBool,
     /// Whether its sidecar reports the application as unhealthy.
@@ -141,6 +143,16 @@ impl EndpointLive {
     /// Whether it waits for the check of [`Self::require_check`].
     pub fn awaits_check(&self) -> bool {
         self.awaits_check.load(Acquire)
+    }
+
+    /// Whether its first check is worth waiting for: it has not ended, and no request has given up on it.
+    pub fn expects_check(&self) -> bool {
+        self.awaits_check() && !self.is_check_overdue.load(Relaxed)
+    }
+
+    /// Records that a request has given up waiting for the first check.
+    pub fn mark_check_overdue(&self) {
+        self.is_check_overdue.store(true, Relaxed);
     }
 
     /// Takes over the setting of its service that [`Self::is_cut_off`] depends on.
@@ -503,9 +515,9 @@ impl Endpoint {
 }
 
 impl Candidate for Endpoint {
-    /// Panic mode overrides active checks and ejections, but never an open circuit (ADR 0037).
+    /// Panic mode overrides failed checks and ejections, but never an open circuit (ADR 0037).
     fn eligible(&self, now: Mono) -> bool {
-        (self.is_usable() || self.cluster.in_panic_at(self.priority))
+        (self.is_usable() || (self.cluster.in_panic_at(self.priority) && !self.live.awaits_check()))
             && self.protection.breaker.as_ref().is_none_or(|params| self.live.breaker.may_admit(params, now))
     }
 

@@ -209,7 +209,13 @@ impl Selection {
     }
 
     /// Divides the traffic by the state of the endpoints at `now`. Returns which priorities are in panic mode.
-    pub(super) fn update_shares(&self, params: &ClusterParams, local_zone: Option<&str>, now: Mono) -> u16 {
+    pub(super) fn update_shares(
+        &self,
+        params: &ClusterParams,
+        local_zone: Option<&str>,
+        panic_threshold: u8,
+        now: Mono,
+    ) -> u16 {
         let states = self.groups.iter().map(|group| {
             let count = |predicate: &dyn Fn(&Endpoint) -> bool| {
                 let matching = group.endpoints.iter().filter(|endpoint| predicate(endpoint));
@@ -218,19 +224,14 @@ impl Selection {
             GroupState {
                 priority: group.priority,
                 zone: group.zone.as_deref(),
-                total: count(&|_| true),
+                // A new endpoint has not failed, so it sends no traffic to other priorities or zones.
+                total: count(&|one| !one.live.awaits_check()),
                 usable: count(&Endpoint::is_usable),
                 // Endpoints that are due for a probe count as available; otherwise no request would ever probe them.
                 available: count(&|one| one.is_usable() && one.circuit(now) != Circuit::Open),
             }
         });
         let states: Vec<GroupState<'_>> = states.collect();
-        let panic_threshold = match params.panic_threshold_percent {
-            _ if params.only_healthy => 0,
-            Some(percent) => percent,
-            None if self.endpoints().any(|one| one.live.is_healthy()) => 0,
-            None => 100,
-        };
         let LoadSplit { shares, panic } =
             locality::split_load(&states, &params.zones, local_zone, panic_threshold);
         self.groups.iter().zip(shares).for_each(|(group, share)| group.share.store(share, Relaxed));

@@ -128,7 +128,11 @@ pub(super) fn detached_route(
     let subsets = subsets(inputs.params);
     for params in new {
         let subsets = subsets.get(&params.name).map(Vec::as_slice).unwrap_or_default();
-        clusters.push(Arc::new(builder.cluster(params, subsets, false)));
+        let cluster = builder.cluster(params, subsets, false);
+        // Nobody checks these endpoints. A real request would wait for the results.
+        cluster.endpoints.iter().for_each(|endpoint| endpoint.live.assume_healthy());
+        cluster.update_shares(Mono::ZERO);
+        clusters.push(Arc::new(cluster));
     }
     clusters.sort_by(|one, other| one.params.name.cmp(&other.params.name));
     builder.route(route, &clusters)
@@ -231,7 +235,8 @@ impl Builder<'_> {
                 let (endpoint_live, is_new) =
                     self.live.endpoint(local, &params.name, &endpoint.address, self.inputs.seed);
                 endpoint_live.follow(params);
-                if needs_check {
+                // One that has served before its service got a check goes on serving until that fails.
+                if needs_check || (is_new && params.health_check.is_some()) {
                     endpoint_live.require_check();
                 }
                 if let Some(discovered_at) =

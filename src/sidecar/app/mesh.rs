@@ -253,14 +253,16 @@ impl FactSources {
         }
         let snapshot = self.cell.load();
         let endpoint = snapshot.inbound.cluster.endpoints.first();
+        let awaits_check = endpoint.is_some_and(|endpoint| endpoint.live.awaits_check());
         let health = match endpoint.map(|endpoint| &endpoint.live) {
+            Some(_) if awaits_check => Health::Unchecked,
             Some(live) if !live.is_healthy() || snapshot.inbound.refuses_connections() => Health::Unhealthy,
             Some(live) if live.is_checked() => Health::Healthy,
             Some(_) | None => Health::Unchecked,
         };
-        // Without an address while clients are rejected, so that no requests are sent here.
-        let inbound =
-            self.inbound.filter(|_| self.state.opening.is_open() && !self.state.running().awaits_application);
+        // Without an address while clients are rejected or the first check runs, so that no requests are sent here.
+        let is_open = self.state.opening.is_open() && !self.state.running().awaits_application;
+        let inbound = self.inbound.filter(|_| is_open && !awaits_check);
         let advertised = inbound.map(|bound| advertised_address(bound, gossip));
         Facts {
             node: mesh.map_or_else(|| Arc::from("-"), |mesh| Arc::clone(&mesh.node)),

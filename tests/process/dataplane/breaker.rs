@@ -349,7 +349,7 @@ async fn a_check_that_passes_ends_the_pause_of_an_open_circuit_at_once() {
 }
 
 #[tokio::test]
-async fn with_two_of_five_endpoints_left_all_are_used_and_every_request_is_answered() {
+async fn below_the_panic_threshold_all_endpoints_are_used_and_every_request_is_answered() {
     let mut apps = Vec::new();
     for _ in 0..5 {
         apps.push(App::with_body("alive").await);
@@ -363,7 +363,7 @@ async fn with_two_of_five_endpoints_left_all_are_used_and_every_request_is_answe
                 "healthy_threshold": 1, "unhealthy_threshold": 1,
             } }),
         ),
-        json!({ "defaults": { "retry": { "attempts": 4 } } }),
+        json!({ "defaults": { "retry": { "attempts": 4 }, "panic_threshold": 50 } }),
     );
     let sidecar = Sidecar::start(config).await;
     for app in apps.drain(..3) {

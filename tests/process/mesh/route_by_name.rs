@@ -228,3 +228,45 @@ async fn a_service_without_instances_is_unavailable_not_unknown() {
     assert_eq!(get(caller.web.outbound(), "shop", "/").await.status, 503);
     condition(&caller.web, "service-unknown").await;
 }
+
+#[tokio::test]
+async fn a_policy_gives_its_instances_a_limit_and_makes_a_service_without_any_known() {
+    let caller = Caller::start(json!({})).await;
+    let (shop, _app) = caller.add("shop").await;
+    let has_limit = async |sidecar: &Sidecar, limit: u32| {
+        (sidecar.admin_json("/v1/config").await["service"]["concurrency"]["limit"] == limit).then_some(())
+    };
+    caller.run(&["policies", "set", "shop", "concurrency.limit=4"]);
+    eventually("the instance has the limit", async || has_limit(&shop, 4).await).await;
+    assert!(has_limit(&caller.web, 0).await.is_some());
+    caller.run(&["policies", "unset", "shop", "concurrency.limit"]);
+    eventually("the limit is gone", async || has_limit(&shop, 0).await).await;
+
+    assert_eq!(get(caller.web.outbound(), "renderer", "/").await.status, 404);
+    caller.run(&["policies", "set", "renderer", "wait_for_instance=100ms", "concurrency.limit=1"]);
+    caller.until("renderer", "503").await;
+}
+
+#[tokio::test]
+async fn a_member_is_not_called_before_its_first_health_check_has_passed() {
+    let caller = Caller::start(json!({})).await;
+    let _first = caller.add("shop").await;
+    let warming = App::script(|mut connection| async move {
+        connection.request().await;
+        connection.until_closed().await;
+    })
+    .await;
+    let check = json!({ "path": "/healthz", "interval": "1h", "timeout": "10m" });
+    let own = json!({ "service": { "name": "shop", "address": warming.endpoint(), "health_check": check } });
+    let _second = Sidecar::launch(with(node("warming", &[&caller.seed], "127.0.0.1:0", None), own));
+    eventually("it has joined, and its check runs", async || {
+        let members = caller.web.admin_json("/v1/members").await;
+        let has_joined = members["items"].as_array()?.iter().any(|one| one["node"] == "warming");
+        (has_joined && !warming.requests().is_empty()).then_some(())
+    })
+    .await;
+    for _ in 0..30 {
+        assert_eq!(caller.text("shop", "/").await, "shop");
+    }
+    assert!(warming.requests().iter().all(|request| request.target() == "/healthz"));
+}

@@ -207,11 +207,17 @@ async fn endpoint_health_and_suspicion_apply_without_a_new_snapshot() {
 }
 
 #[tokio::test]
-async fn if_most_are_unhealthy_all_are_used() {
-    let mut mesh = Mesh::start(of_mesh("api"), vec![usual(1), usual(2), usual(3)]).await;
-    mesh.now_has(vec![usual(1), sick(2), sick(3)]);
-    assert!(mesh.cluster().live.in_panic());
-    assert!(mesh.cluster().endpoints.iter().all(|endpoint| endpoint.eligible(Mono::ZERO)));
+async fn unhealthy_members_are_used_if_none_is_healthy_or_fewer_than_a_threshold() {
+    for (panic_threshold_percent, first, expected) in
+        [(None, usual(1), [true, false, false]), (None, sick(1), [true; 3]), (Some(50), usual(1), [true; 3])]
+    {
+        let service = ClusterParams { panic_threshold_percent, ..of_mesh("api") };
+        let mut mesh = Mesh::start(service, vec![usual(1), usual(2), usual(3)]).await;
+        mesh.now_has(vec![first, sick(2), sick(3)]);
+        let cluster = mesh.cluster();
+        assert_eq!([0, 1, 2].map(|at| cluster.endpoints[at].eligible(Mono::ZERO)), expected);
+        assert_eq!(cluster.live.in_panic(), expected[1]);
+    }
 }
 
 #[tokio::test]
@@ -316,7 +322,7 @@ async fn an_endpoint_that_passes_active_checks_again_or_is_checked_no_more_warms
 #[tokio::test]
 async fn an_endpoint_that_panic_kept_in_use_does_not_warm_up_afterwards() {
     let mut mesh = Mesh::start(of_mesh("api"), vec![usual(1), usual(2), usual(3)]).await;
-    mesh.now_has(vec![usual(1), sick(2), sick(3)]);
+    mesh.now_has(vec![sick(1), sick(2), sick(3)]);
     mesh.now_has(vec![usual(1), usual(2), usual(3)]);
     assert!(!mesh.cluster().live.in_panic());
     assert_eq!(mesh.ramps(), [1.0; 3]);

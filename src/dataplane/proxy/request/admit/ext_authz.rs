@@ -31,6 +31,7 @@ use crate::{
     },
     upstream::{
         attempt::{self, Lease, UpstreamRequest, UpstreamResponse},
+        health,
         pool::ConnectionOptions,
     },
 };
@@ -118,6 +119,9 @@ fn copy_fields(from: &HeaderMap, names: &[HeaderName], to: &mut HeaderMap) {
 async fn call_service(authz: &ExtAuthz, request: &ClientRequest) -> Result<ExtAuthzDecision, ProxyError> {
     let cluster = &authz.cluster;
     let worker = &request.record.downstream.worker;
+    if cluster.awaits_checks() && !cluster.has_available(SelectionId::ALL, clock::now()) {
+        health::until_checked(cluster, SelectionId::ALL).await;
+    }
     let started = clock::now();
     let Some(_active) = cluster.try_begin_request() else { return Err(ProxyError::overflow()) };
     let chosen = {

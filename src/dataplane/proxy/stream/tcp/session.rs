@@ -510,10 +510,7 @@ async fn try_endpoints(
     let mut full_priority: Option<u8> = None;
     let mut last_failure = ConnectFailure { result: TcpResult::NoHealthyEndpoint, reason: "" };
     let (cluster, selection) = (&search.cluster, search.selection);
-    if cluster.params.only_healthy
-        && cluster.awaits_checks()
-        && !cluster.has_available(selection, clock::now())
-    {
+    if cluster.awaits_checks() && !cluster.has_available(selection, clock::now()) {
         health::until_checked(cluster, selection).await;
     }
     let (since, limit, mut connecting) =

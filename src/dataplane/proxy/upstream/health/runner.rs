@@ -23,6 +23,8 @@ const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 const OWN_CHECKS: CallerId = CallerId { service: 1, instance: 0 };
 /// Time between two looks at the result of a first check.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Longest time for which a [`FirstRound`] holds back an endpoint of the first priority.
+const FIRST_ROUND_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Runs the health checks of the snapshot in `cell`, and updates them with every generation from `published`. Returns
 /// when the sender is dropped; dropping the future ends all checks.
@@ -40,16 +42,22 @@ pub async fn run(cell: SnapshotCell, mut published: watch::Receiver<u64>, mut rn
     }
 }
 
-/// Waits for the first checks of a service with `only_healthy`, at most for its connect timeout. Returns whether
-/// `selection` has an available endpoint now. Cancel-safe.
+/// Waits until an endpoint of `selection` has passed its first check, or all have failed it, at most for the connect timeout.
+/// Returns whether there is an endpoint to try now. Cancel-safe.
 pub(crate) async fn until_checked(cluster: &Cluster, selection: SelectionId) -> bool {
     let started = clock::now();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let (is_over, now) = (!cluster.awaits_checks(), clock::now());
-        let is_available = cluster.has_available(selection, now);
-        if is_available || is_over || now.since(started) >= cluster.params.connect_timeout {
-            return is_available;
+        let endpoints = || cluster.selection(selection).endpoints().map(|endpoint| &endpoint.live);
+        let (is_over, now) = (!endpoints().any(|one| one.awaits_check() && !one.is_retired()), clock::now());
+        let has_given_up = is_over || now.since(started) >= cluster.params.connect_timeout;
+        if has_given_up {
+            endpoints().for_each(|one| one.mark_check_overdue());
+        }
+        let is_usable =
+            cluster.has_available(selection, now) || cluster.last_resorts(selection, &[]).next().is_some();
+        if is_usable || has_given_up {
+            return is_usable;
         }
     }
 }
@@ -90,6 +98,35 @@ impl Drop for Check {
     }
 }
 
+/// The first checks of a service of which no endpoint is known yet. Their successes count together. Otherwise the requests that
+/// wait would all go to the endpoint that answers first, whatever its weight, its hash keys or its priority.
+#[derive(Clone)]
+struct FirstRound {
+    /// Held by each check that has not ended.
+    running: watch::Sender<()>,
+    first_priority: u8,
+}
+
+impl FirstRound {
+    fn of(cluster: &Cluster) -> Option<Self> {
+        let is_first = cluster.endpoints.iter().all(|endpoint| endpoint.live.awaits_check());
+        let first_priority = cluster.endpoints.iter().map(|endpoint| endpoint.priority).min()?;
+        (is_first && !cluster.params.only_healthy)
+            .then(|| Self { running: watch::Sender::new(()), first_priority })
+    }
+
+    /// Waits for the other checks, after that of an endpoint with `priority` has passed. A backup waits for all of them.
+    async fn finish(self, priority: u8) {
+        let mut others = self.running.subscribe();
+        drop(self.running);
+        if priority > self.first_priority {
+            let _ = others.changed().await;
+        } else {
+            let _ = tokio::time::timeout(FIRST_ROUND_TIMEOUT, others.changed()).await;
+        }
+    }
+}
+
 #[expect(
     clippy::disallowed_methods,
     reason = "one task per checked endpoint, aborted when it leaves or the runner is dropped"
@@ -105,7 +142,7 @@ fn reconcile<'a>(
             "{:?}",
             (&cluster.params.health_check, cluster.params.protocol, cluster.params.only_healthy)
         );
-        let count = cluster.endpoints.len();
+        let (count, round) = (cluster.endpoints.len(), FirstRound::of(cluster));
         for (index, endpoint) in cluster.endpoints.iter().enumerate() {
             let Some(params) = &cluster.params.health_check else {
                 endpoint.live.assume_healthy();
@@ -119,7 +156,13 @@ fn reconcile<'a>(
                     false => Schedule::new(params.interval, index, count, clock::now(), rng),
                 };
                 let (sender, receiver) = watch::channel(Arc::clone(cluster));
-                let work = check_loop(receiver, Arc::clone(endpoint), params.clone(), schedule, rng.fork());
+                let work = check_loop(
+                    receiver,
+                    Arc::clone(endpoint),
+                    params.clone(),
+                    (schedule, round.clone()),
+                    rng.fork(),
+                );
                 let task = tokio::spawn(work).abort_handle();
                 Check { fingerprint: fingerprint.clone(), cluster: sender, task }
             });
@@ -158,7 +201,7 @@ async fn check_loop(
     cluster: watch::Receiver<Arc<Cluster>>,
     endpoint: Arc<Endpoint>,
     params: HealthCheckParams,
-    mut schedule: Schedule,
+    (mut schedule, mut round): (Schedule, Option<FirstRound>),
     mut rng: fastrand::Rng,
 ) {
     let thresholds = Thresholds { healthy: params.healthy_threshold, unhealthy: params.unhealthy_threshold };
@@ -182,6 +225,9 @@ async fn check_loop(
             checked = Ok(());
         }
         let passed = checked.is_ok();
+        if let Some(round) = round.take().filter(|_| passed) {
+            round.finish(endpoint.priority).await;
+        }
         let has_declined = matches!(checked, Err(CheckFailure::Status { .. } | CheckFailure::NotServing(_)));
         current.metrics.record_health_check(passed);
         if passed {
@@ -194,13 +240,13 @@ async fn check_loop(
                     current.live.forget_failures();
                 }
                 endpoint.live.record_health_check(true, None, clock::wall());
-                current.refresh(clock::now());
+                cluster.borrow().refresh(clock::now());
             }
             Some(Transition::BecameUnhealthy) => {
                 let reason = checked.err().map(|failure| failure.to_string()).unwrap_or_default();
                 tracing::warn!(%service, endpoint = %endpoint.label, reason, "endpoint is unhealthy");
                 endpoint.live.record_health_check(false, Some(reason), clock::wall());
-                current.refresh(clock::now());
+                cluster.borrow().refresh(clock::now());
             }
             None => {}
         }
