@@ -51,6 +51,7 @@ mod sessions;
 mod slow_peers;
 mod spans;
 mod spellings;
+mod split_failover;
 pub(crate) mod tcp;
 pub(crate) mod tcp_connect;
 mod tcp_detect;

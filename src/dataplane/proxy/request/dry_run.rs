@@ -192,13 +192,24 @@ impl<'a> DryRun<'a> {
         let (home, session) = session::find(forward, &self.head.headers, now).unzip();
         let keyed = home.or_else(|| forward::keyed_destination(route, forward, hash));
         let mut ways: Vec<Way> = Vec::new();
+        let mut destinations = Vec::new();
         for (chosen, target) in forward.shares.iter().enumerate() {
             let share = match keyed {
                 Some(keyed) if keyed == chosen => 1.0,
                 None if target.weight > 0 => f64::from(target.weight) / f64::from(forward.total_weight),
                 Some(_) | None => continue,
             };
-            let destination = home.unwrap_or_else(|| canary::serving_destination(forward, chosen, now));
+            let serving = canary::serving_destinations(forward, chosen, now);
+            let sticky = route.traffic.sticky.as_ref().and_then(hash);
+            if let Some(only) = home.or_else(|| canary::by_weight(&serving, sticky?)) {
+                destinations.push((only, share));
+                continue;
+            }
+            let total: f64 = serving.iter().map(|(_, weight)| f64::from(*weight)).sum();
+            destinations
+                .extend(serving.iter().map(|(index, weight)| (*index, share * f64::from(*weight) / total)));
+        }
+        for (destination, share) in destinations {
             let Destination { cluster, selection, .. } = &forward.destinations[destination];
             let versions = cluster.versions.as_ref().filter(|_| *selection == SelectionId::ALL);
             let key = route

@@ -25,7 +25,8 @@ pub(crate) fn describe_split(local: &Local, route: &Section<'_>, forward: &Forwa
     if written > 1 {
         let by =
             if route.own("sticky").is_some() { "`sticky`, or by weight without its key" } else { "weight" };
-        answer.step("split", format!("{written} targets, by {by}")).at(route.place("split"));
+        let failover = if forward.failover { ", with failover" } else { "" };
+        answer.step("split", format!("{written} targets, by {by}{failover}")).at(route.place("split"));
     }
     for (Destination { cluster, selection, .. }, target) in forward.destinations.iter().zip(&forward.shares) {
         let name = &cluster.params.name;

@@ -9,6 +9,7 @@ use std::{net::SocketAddr, rc::Rc, sync::Arc};
 use h2::ext;
 use http::{Method, Response, StatusCode, Version, header, request::Parts};
 
+use super::canary;
 use crate::{
     context::Downstream,
     message::{
@@ -35,10 +36,12 @@ use crate::{
         tunnel::TunnelUpstream,
     },
 };
-use outrigger_net::proxy_protocol::Addresses;
+use outrigger_net::{Stream, proxy_protocol::Addresses};
 use outrigger_policy::route::{self, RequestView, pick_target};
 use outrigger_rt::clock;
-use outrigger_snapshot::{Destination, MeshSnapshot, Protocol, Route, RouteAction};
+use outrigger_snapshot::{
+    Admission, Cluster, Destination, Forward, MeshSnapshot, Protocol, Route, RouteAction,
+};
 use outrigger_telemetry::metrics::TcpResult;
 use outrigger_types::Direction;
 
@@ -73,7 +76,7 @@ pub(crate) async fn serve(
             }
         }
     }
-    let (route, Destination { cluster, selection, metrics, .. }) = match found {
+    let (route, forward, first) = match found {
         Ok(found) => found,
         Err(_) if carries_requests(&downstream, head, snapshot) => {
             return accept_here(snapshot, record, None);
@@ -85,19 +88,10 @@ pub(crate) async fn serve(
         }
     };
     route.record_hit();
-    record.set_route(route, Some(&cluster.params.name));
-    record.set_metrics(metrics);
-    let on_attempt = &mut |endpoint: &_| {
-        // Nothing may be inserted into the bytes of a tunnel.
-        record.begin_attempt(cluster, endpoint, clock::now());
+    let (cluster, stream, admission) = match dial(&downstream, (route, forward), first, &mut record).await {
+        Ok(connected) => connected,
+        Err(failed) => return reply::error_response(&with_close(failure_reason(failed)), record),
     };
-    // The endpoint does not know the listener's address: the client means the service.
-    let client = Addresses { source: downstream.peer, destination: downstream.peer };
-    let (stream, admission) =
-        match tcp::connect(&downstream.worker, cluster, *selection, (client, None), on_attempt).await {
-            Ok(connected) => connected,
-            Err(failed) => return reply::error_response(&with_close(failure_reason(failed)), record),
-        };
     if head.version != Version::HTTP_2
         && let Err(reason) = grant(&record)
     {
@@ -115,6 +109,37 @@ pub(crate) async fn serve(
         is_websocket: false,
     };
     Response::new(ResponseBody::Tunnel(Box::new(plan)))
+}
+
+/// Connects to the destination `first`, and with `failover` to the others until one accepts.
+async fn dial<'s>(
+    downstream: &Downstream,
+    (route, forward): (&Arc<Route>, &'s Forward),
+    first: usize,
+    record: &mut RequestRecord,
+) -> Result<(&'s Arc<Cluster>, Stream, Admission), ConnectFailure> {
+    // The endpoint does not know the listener's address: the client means the service.
+    let client = Addresses { source: downstream.peer, destination: downstream.peer };
+    let (mut index, mut tried) = (first, Vec::new());
+    loop {
+        let Destination { cluster, selection, metrics, .. } = &forward.destinations[index];
+        record.set_route(route, Some(&cluster.params.name));
+        record.set_metrics(metrics);
+        let on_attempt = &mut |endpoint: &_| {
+            // Nothing may be inserted into the bytes of a tunnel.
+            record.begin_attempt(cluster, endpoint, clock::now());
+        };
+        let failure = match tcp::connect(&downstream.worker, cluster, *selection, (client, None), on_attempt)
+            .await
+        {
+            Ok((stream, admission)) => return Ok((cluster, stream, admission)),
+            Err(failure) if !forward.failover || failure.result == TcpResult::Denied => return Err(failure),
+            Err(failure) => failure,
+        };
+        tried.push(index);
+        let roll = downstream.worker.rng.borrow_mut().u64(..);
+        index = canary::next_for_tunnel(forward, &tried, roll).ok_or(failure)?;
+    }
 }
 
 /// The address of a tunnel of a pod to `authority`, if the list of allowed hosts permits it.
@@ -232,13 +257,18 @@ fn find_destination<'s>(
     downstream: &Downstream,
     head: &Parts,
     snapshot: &'s MeshSnapshot,
-) -> Option<(&'s Arc<Route>, &'s Destination)> {
+) -> Option<(&'s Arc<Route>, &'s Forward, usize)> {
     let route = snapshot.route(written_route(downstream, head, snapshot)?)?;
     let RouteAction::Forward(forward) = &route.action else { return None };
-    let roll = downstream.worker.rng.borrow_mut().u32(0..forward.total_weight.max(1));
+    let rng = &mut *downstream.worker.rng.borrow_mut();
+    if forward.failover {
+        return Some((route, forward, canary::next_for_tunnel(forward, &[], rng.u64(..))?));
+    }
     // Canaries apply to requests only.
-    let destination = forward.original(pick_target(&forward.shares, roll))?;
-    (destination.cluster.params.protocol == Protocol::Tcp).then_some((route, destination))
+    let destination =
+        forward.original(pick_target(&forward.shares, rng.u32(0..forward.total_weight.max(1))))?;
+    let index = forward.destinations.iter().position(|one| std::ptr::eq(one, destination))?;
+    (destination.cluster.params.protocol == Protocol::Tcp).then_some((route, forward, index))
 }
 
 fn failure_reason(ConnectFailure { result, reason }: ConnectFailure) -> Reason {

@@ -29,7 +29,7 @@ use crate::{
         spelling,
     },
     request::{
-        admit::{slots, stand_in},
+        admit::slots,
         client_request::{ClientRequest, view},
         record::{RequestRecord, attempt_outcome},
         respond::{
@@ -67,13 +67,8 @@ pub(crate) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
     let downstream = Rc::clone(&record.downstream);
     let client = record.client;
     let hash = |hash_on: &HashOn| hash_key(hash_on, &view(head, info), client.ip);
-    let (chosen, session_id) = match session::find(forward, &head.headers, record.started) {
-        Some((chosen, id)) => (chosen, Some(id)),
-        None => (
-            canary::available_or_previous(forward, pick_destination(&downstream, route, forward, hash)),
-            None,
-        ),
-    };
+    let (of_session, session_id) = session::find(forward, &head.headers, record.started).unzip();
+    let chosen = of_session.unwrap_or_else(|| serving_destination(&downstream, route, forward, hash));
     let destination @ Destination { cluster, metrics, calls, .. } = &forward.destinations[chosen];
     let session = Session::read(forward, destination, &head.headers, client.is_https);
     let application = downstream.application(cluster);
@@ -86,7 +81,8 @@ pub(crate) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
     }
 
     let key = endpoint_key(cluster, client.ip, hash);
-    let sticky = cluster.versions.as_ref().and(route.traffic.sticky.as_ref()).and_then(hash);
+    let needs_sticky = forward.failover || cluster.versions.is_some();
+    let sticky = route.traffic.sticky.as_ref().filter(|_| needs_sticky).and_then(hash);
     if let Err(error) = rewrite(forward, route, head, &mut info.authority) {
         return reply::error_response(&Reason::from(&error), request.record);
     }
@@ -99,8 +95,7 @@ pub(crate) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
     record.on_forward(cluster.tls.scheme(), &outgoing);
     let copies = mirror::begin(route, mirrors, &outgoing, &record);
     // After the copies were made: these fields may be secrets for this service.
-    let edits = forward.shares[chosen].headers.as_deref();
-    edits.inspect(|edits| edits.request.apply(&mut outgoing.head.headers));
+    let mut side = canary::Side::enter(forward, chosen, sticky, &mut outgoing.head.headers);
     let mut deadline = build_deadline(calls.timeout, &outgoing, &record);
     if let Some(slots) = cluster.live.slots() {
         if !slots::try_take(slots, &mut record)
@@ -113,9 +108,6 @@ pub(crate) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
     }
     cluster.live.budget().deposit(record.started);
     let selection = canary::select(destination, sticky.or(key), session_id, &mut record);
-    if destination.fallback.is_some() {
-        stand_in::announce(&mut outgoing.head.headers, forward, chosen);
-    }
     let kind = attempt_outcome::timed_kind(&outgoing);
     let mut retries = RetryLoop {
         downstream: &downstream,
@@ -136,12 +128,10 @@ pub(crate) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
     let mut in_progress =
         RequestInProgress { outgoing: &mut outgoing, deadline: &mut deadline, record: &mut record };
     let mut result = retries.run_while_allowed(&mut in_progress).await;
-    if canary::may_fall_back(&retries, destination, result.as_ref(), &in_progress) {
+    if canary::may_fall_back(&retries, (forward, &side), result.as_ref(), &in_progress) {
         // Boxed, so that the future of every request does not include its size.
-        result = boxed(|| {
-            canary::fall_back(&mut retries, (route, forward, destination), &mut in_progress, result)
-        })
-        .await;
+        let place = (route, forward, &mut side);
+        result = boxed(|| canary::fall_back(&mut retries, place, &mut in_progress, result)).await;
     }
     let Some(result) = result else { return reply::error_response(&Reason::denied("intentions"), record) };
     outgoing.body.go_ahead();
@@ -153,9 +143,10 @@ pub(crate) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
     match result {
         Ok(mut upstream) => {
             set_cookie(&mut upstream.response, cookie);
+            let edits = forward.shares[side.index].headers.as_deref();
             into_response((route, edits), *upstream, &outgoing, deadline, record)
         }
-        Err(error) => failure_response(&calls.retry, &error, cookie, record),
+        Err(error) => failure_response(retries.policy, &error, cookie, record),
     }
 }
 
@@ -216,7 +207,8 @@ fn wrap_body(
 ) -> RequestBody {
     // An HTTP/2 endpoint, or the sidecar of an endpoint, can say that it did not process a request that it has received. So
     // the body is kept whatever the method is.
-    let for_retries = if retry.attempts > 0 { retry.max_body } else { 0 };
+    let has_failover = || matches!(&route.action, RouteAction::Forward(forward) if forward.failover);
+    let for_retries = if retry.attempts > 0 || has_failover() { retry.max_body } else { 0 };
     let body = RequestBody::new(body, for_retries.max(if mirrors.is_empty() { 0 } else { mirror::MAX_BODY }));
     record.upload = body.upload().inspect(|upload| {
         upload.limit_bytes(route.traffic.max_request_bytes);
@@ -279,6 +271,21 @@ pub(crate) fn endpoint_key(
         (HashOn::SourceAddress, UpstreamTls::Pods(pods)) if client.is_loopback() => Some(pods.own_key),
         (hash_on, _) => hash(hash_on),
     }
+}
+
+/// Returns the destination of a request without a session.
+#[inline]
+fn serving_destination(
+    downstream: &Downstream,
+    route: &Route,
+    forward: &Forward,
+    hash: impl Fn(&HashOn) -> Option<u64>,
+) -> usize {
+    let roll = || {
+        let key = route.traffic.sticky.as_ref().and_then(&hash);
+        key.unwrap_or_else(|| downstream.worker.rng.borrow_mut().u64(..))
+    };
+    canary::available_or_substitute(forward, pick_destination(downstream, route, forward, &hash), roll)
 }
 
 /// Returns the target of a weighted split: at random, or by the sticky key, which `hash` turns into a number.

@@ -4,8 +4,11 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::context::Downstream;
+use outrigger_policy::route::Target;
 use outrigger_rt::clock;
-use outrigger_snapshot::{Cluster, EndpointSource, MeshSnapshot, Route, RouteAction, UpstreamTls};
+use outrigger_snapshot::{
+    Cluster, Destination, EndpointSource, MeshSnapshot, Route, RouteAction, UpstreamTls,
+};
 
 /// A service that has had no endpoints for longer than this counts as empty.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -21,9 +24,17 @@ pub(crate) fn is_pending(route: &Route) -> bool {
             && !matches!(cluster.params.source, EndpointSource::Static(_))
             // The table of Services has all endpoints of a Service from the start.
             && !matches!(cluster.tls, UpstreamTls::Pods(_))
-            && clock::now().since(cluster.live.known_since()) < DISCOVERY_TIMEOUT
+            // The time of `wait_for_instance` passes later, where waiting requests are counted.
+            && clock::now().since(cluster.live.known_since()) + cluster.params.wait_for_instance < DISCOVERY_TIMEOUT
     };
+    let can_take_over =
+        |(one, share): (&Destination, &Target)| share.weight > 0 && !one.cluster.endpoints.is_empty();
     match &route.action {
+        RouteAction::Forward(forward)
+            if forward.failover && forward.destinations.iter().zip(&forward.shares).any(can_take_over) =>
+        {
+            false
+        }
         RouteAction::Forward(forward) => {
             forward.destinations.iter().zip(&forward.shares).any(|(one, share)| {
                 // Requests do not wait for a new version while the previous one can serve them.

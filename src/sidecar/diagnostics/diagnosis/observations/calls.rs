@@ -38,6 +38,10 @@ observed! {
         left_members: Vec<String>,
         /// The port of its health check, if that has one of its own.
         check_port: Option<u16>,
+        /// Its `panic_threshold`, while that brings excluded endpoints back.
+        panic_threshold: Option<u8>,
+        /// A route without `failover` whose requests fail here, while another side of its split could take them.
+        split_route: Option<String>,
         traffic: Traffic,
     }
 

@@ -248,6 +248,16 @@ an ejected endpoint:
   is: warning endpoints-out
   says: ["1 of 2"]
 
+endpoints that panic mode brings back:
+  seen: { calls: [{ service: pay, endpoint_count: 3, panic_threshold: 80, endpoints: [{ outage: [unhealthy, {}] }] }] }
+  is: warning endpoints-out
+  says: ["still get requests", "`panic_threshold` of 80 %"]
+
+one side of a split is down:
+  seen: { calls: [{ service: pay, endpoint_count: 1, split_route: checkout, endpoints: [{ outage: [unreachable, {}] }] }] }
+  is: error service-down
+  says: ["`failover: true` in the route `checkout`"]
+
 a standby:
   seen: { calls: [{ service: db, endpoint_count: 2, endpoints: [{ is_standby: true, outage: [unhealthy, {}] }] }] }
   is: ""

@@ -81,11 +81,17 @@ pub(super) fn some_out(group: &[&Finding<'_>]) -> String {
         Fact::Outage(endpoint) => Some(named_state(finding, endpoint)),
         _ => None,
     });
-    let Some(Call { service, endpoint_count, unused_members, .. }) = group[0].call else {
+    let Some(Call { service, endpoint_count, unused_members, panic_threshold, .. }) = group[0].call else {
         return String::new();
     };
     let states = first_of(states, 3, ", ") + &clause(UNUSED, unused_members);
-    format!("{} of {endpoint_count} endpoints of `{service}` are unavailable: {states}", group.len())
+    let panic = panic_threshold.map(|percent| {
+        format!(
+            "; they still get requests, because less than the `panic_threshold` of {percent} % is healthy"
+        )
+    });
+    let panic = panic.unwrap_or_default();
+    format!("{} of {endpoint_count} endpoints of `{service}` are unavailable: {states}{panic}", group.len())
 }
 
 pub(super) fn all_out(finding: &Finding<'_>, call: &Call) -> String {

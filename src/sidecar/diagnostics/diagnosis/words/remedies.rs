@@ -26,6 +26,7 @@ pub(super) fn remedy(group: &[&Finding<'_>], view: View) -> String {
             .replace("SERVICE", finding.callee.unwrap_or_default())
     });
     let remedy = if may_be_network_policy(finding) { format!("{remedy}; {NETWORK_POLICY}") } else { remedy };
+    let remedy = remedy + &way_around(finding).unwrap_or_default();
     match finding.change.map(|change| undo(change, finding)) {
         Some(undo) if finding.follows_change => format!("{undo}; or {remedy}"),
         Some(undo) => format!("{remedy}; if that change was a mistake, {undo}"),
@@ -33,6 +34,18 @@ pub(super) fn remedy(group: &[&Finding<'_>], view: View) -> String {
             format!("this is normal during a start or a stop; if it lasts: {remedy}")
         }
         None => remedy,
+    }
+}
+
+/// The setting that would send the calls of `finding` to endpoints that work.
+fn way_around(finding: &Finding<'_>) -> Option<String> {
+    let call = finding.observer.calls.iter().find(|call| Some(&*call.service) == finding.callee)?;
+    match &call.split_route {
+        Some(route) => Some(format!(
+            "; `failover: true` in the route `{route}` lets the rest of its split take these requests"
+        )),
+        None => (call.panic_threshold.is_some() && finding.kind == Kind::EndpointsOut)
+            .then(|| "; without `panic_threshold`, only the healthy endpoints get requests".to_owned()),
     }
 }
 

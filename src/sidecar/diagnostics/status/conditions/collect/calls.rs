@@ -17,7 +17,7 @@ use crate::{
 use outrigger_api::sidecar::{ConnectionCounts, RequestCounts, ServiceCalls};
 use outrigger_directory::PASSTHROUGH;
 use outrigger_membership::MemberState;
-use outrigger_snapshot::{Cluster, Endpoint, EndpointSource, Protocol};
+use outrigger_snapshot::{Cluster, Destination, Endpoint, EndpointSource, Protocol, RouteAction};
 use outrigger_types::{Direction, EndpointState, kubernetes::PodState};
 
 impl Collector<'_> {
@@ -40,6 +40,7 @@ impl Collector<'_> {
             has_never_worked: !self.history.has_application_worked && !works,
             refusal,
             failed_check: check
+                .filter(|_| !endpoint.live.awaits_check())
                 .map(|check| error("", check.reason.as_deref().unwrap_or("no result yet"), check.since)),
             is_pod_unready: pod == Some(PodState::NotReady) && self.running.awaited.is_none(),
             holds_and_answers: endpoint.live.in_flight() > 0
@@ -137,6 +138,8 @@ impl Collector<'_> {
             may_be_off: !params.wait_for_instance.is_zero(),
             endpoints: endpoints.collect(),
             check_port: params.health_check.as_ref().and_then(|check| check.port),
+            panic_threshold: params.panic_threshold_percent.filter(|_| cluster.live.in_panic()),
+            split_route: (traffic.requests.failed > 0).then(|| self.split_route(cluster)).flatten(),
             traffic,
             ..Call::default()
         };
@@ -146,6 +149,25 @@ impl Collector<'_> {
             Source::Members | Source::OtherMembers if has_problem => self.with_members(call, Some(cluster)),
             _ => call,
         }
+    }
+
+    /// A route without `failover` that has a side at `cluster` where no endpoint works, and another side where one does.
+    fn split_route(&self, cluster: &Cluster) -> Option<String> {
+        let works = |side: &Destination| {
+            let mut endpoints = side.cluster.selection(side.selection).endpoints();
+            endpoints.any(|one| one.state(self.now) == EndpointState::Healthy && one.live.is_reachable())
+        };
+        let found = self.snapshot.built_routes().find(|route| {
+            let RouteAction::Forward(forward) = &route.action else { return false };
+            let sides = forward.destinations.iter().zip(&forward.shares);
+            let mut sides = sides
+                .filter(|(side, share)| share.weight > 0 && side.fallback.is_none())
+                .map(|(side, _)| side);
+            !forward.failover
+                && sides.clone().any(|side| side.cluster.params.name == cluster.params.name && !works(side))
+                && sides.any(works)
+        });
+        found.map(|route| route.name.to_string())
     }
 
     /// Adds the members of the service that are not among its endpoints.
@@ -269,6 +291,7 @@ impl Collector<'_> {
         let is_failing = is_many(traffic.failed_attempts, traffic.attempts, LARGE_PERCENT);
         let outage = match state {
             EndpointState::Healthy if endpoint.live.is_reachable() || !is_failing => return None,
+            EndpointState::Unhealthy if endpoint.live.awaits_check() => return None,
             EndpointState::Unhealthy => Outage::Unhealthy,
             EndpointState::Ejected => Outage::Ejected,
             _ if !endpoint.live.is_reachable() => Outage::Unreachable,
