@@ -188,7 +188,7 @@ async fn connections_go_to_the_endpoint_with_the_fewest_connections() {
         clients.push(client);
     }
     let open: Vec<usize> = apps.iter().map(App::open).collect();
-    // The less loaded of two random endpoints keeps the numbers close; with random choices they would differ more.
+    // With random choices they would differ more.
     assert!(open.iter().all(|count| (8..=12).contains(count)), "{open:?}");
 }
 

@@ -72,7 +72,8 @@ async fn busy_sidecar(directory: &Directory, tls: &CertDir, app: &App) -> Sideca
         "services": {
             "api": { "endpoints": [app.endpoint()], "tls": { "mode": "disabled" } },
             "api-v2": { "endpoints": [app.endpoint()], "tls": { "mode": "disabled" } },
-            "db": { "protocol": "tcp", "endpoints": [app.endpoint()], "tls": { "mode": "disabled" } },
+            "db": { "protocol": "tcp", "load_balancer": { "policy": "least_request" },
+                "endpoints": [app.endpoint()], "tls": { "mode": "disabled" } },
         },
         "routes": [{ "name": "all", "match": { "path_prefix": "/" }, "service": "api" }],
         "intentions": { "rules": [{ "name": "a", "source": "*", "action": "allow" }] },
