@@ -1,18 +1,19 @@
 //! Simulated traffic: how policies treat slow and failing endpoints, and many requests with one key.
 
-use std::{cmp::Reverse, collections::BinaryHeap};
+use std::{cmp::Reverse, collections::BinaryHeap, time::Duration};
 
 use super::{BalanceParams, Balancer, Candidate, HashOn, Hashing};
 use crate::{
     classify::Outcome,
     ewma::{Attempt, Standing, TrackRecord},
+    load::{Generation, Length, OpenRequests},
 };
 use outrigger_types::Mono;
 
 /// An endpoint with a fixed response time that may fail all requests.
 struct SimulatedEndpoint {
     name: String,
-    in_flight: u32,
+    open: OpenRequests,
     millis: u64,
     failing: bool,
     record: TrackRecord,
@@ -28,7 +29,11 @@ impl Candidate for SimulatedEndpoint {
     }
 
     fn in_flight(&self) -> u32 {
-        self.in_flight
+        self.open.load(Length::Long)
+    }
+
+    fn load(&self, length: Length) -> u32 {
+        self.open.load(length)
     }
 
     fn standing(&self, now: Mono) -> Standing {
@@ -50,14 +55,14 @@ struct World {
     now: u64,
     /// End time, endpoint and index in `attempts` of a request.
     under_way: BinaryHeap<Reverse<(u64, usize, usize)>>,
-    attempts: Vec<Attempt>,
+    attempts: Vec<(Attempt, Generation)>,
 }
 
 impl World {
     fn new(params: &BalanceParams, count: usize, millis: u64, seed: u64) -> Self {
         let endpoint = |index: usize| SimulatedEndpoint {
             name: format!("10.0.0.{index}:80"),
-            in_flight: 0,
+            open: OpenRequests::default(),
             millis,
             failing: false,
             record: TrackRecord::default(),
@@ -92,27 +97,30 @@ impl World {
                 self.finish(at, index, self.attempts[attempt]);
             }
             let (now, key) = (Self::mono(self.now), key.or(Some(self.rng.u64(..))));
-            let index = self.balancer.pick(&self.endpoints, &[], key, now, &mut self.rng).unwrap();
-            let endpoint = &mut self.endpoints[index];
-            endpoint.in_flight += 1;
-            // A failure is fast, so a latency-based policy could prefer the failing endpoint.
             let extra = if self.rng.u32(0..100) < self.long.0 { self.long.1 } else { 0 };
+            let length = Length::of(Some(Duration::from_millis(extra + self.endpoints[0].millis)));
+            let index =
+                self.balancer.pick_for(&self.endpoints, &[], (key, length), now, &mut self.rng).unwrap();
+            let endpoint = &mut self.endpoints[index];
+            // A failure is fast, so a latency-based policy could prefer the failing endpoint.
             let takes = if endpoint.failing { 100 } else { (endpoint.millis + extra) * 1000 };
-            self.attempts.push(endpoint.record.begin(now, extra + endpoint.millis < 1000));
+            self.attempts
+                .push((endpoint.record.begin(now, extra + endpoint.millis < 1000), endpoint.open.begin(now)));
             self.under_way.push(Reverse((self.now + takes, index, self.attempts.len() - 1)));
             got[index] += 1;
         }
         got
     }
 
-    fn finish(&mut self, at: u64, index: usize, attempt: Attempt) {
+    fn finish(&mut self, at: u64, index: usize, (attempt, generation): (Attempt, Generation)) {
         let endpoint = &mut self.endpoints[index];
-        endpoint.in_flight -= 1;
+        endpoint.open.end(generation);
         let (started, now) = (attempt.started, Self::mono(at));
         if endpoint.failing {
             endpoint.record.withdraw(attempt);
             endpoint.record.settle(Outcome::GatewayError, started, now);
         } else {
+            endpoint.open.note_success(now.since(started), now);
             endpoint.record.answer(attempt, now);
             endpoint.record.settle(Outcome::Success, started, now);
         }
@@ -237,12 +245,12 @@ fn with_a_bound_not_even_one_hot_key_overloads_its_endpoint() {
             let mut world = World::new(&params, 5, 100, seed);
             for _ in 0..20 {
                 world.run(1, 300, Some(seed));
-                let load: u32 = world.endpoints.iter().map(|endpoint| endpoint.in_flight).sum();
+                let load: u32 = world.endpoints.iter().map(Candidate::in_flight).sum();
                 // One more than the bound, which was computed with the request that is now in flight.
                 let bound = (1.25 * f64::from(load + 1) / 5.0).ceil() as u32 + 1;
                 // Requests that end between two picks lower the average, and with it the bound.
                 let slack = 3;
-                let most = world.endpoints.iter().map(|endpoint| endpoint.in_flight).max().unwrap();
+                let most = world.endpoints.iter().map(Candidate::in_flight).max().unwrap();
                 assert!(
                     most <= bound + slack,
                     "seed {seed}: busiest endpoint has {most} of {load}, bound {bound}"

@@ -10,7 +10,7 @@ use outrigger_types::Mono;
 pub(super) struct Round {
     /// The mean time of those jobs.
     pub(super) job: Duration,
-    /// Whether no slot was free in this round and the one before.
+    /// Whether no slot has been free since it began.
     pub(super) is_saturated: bool,
 }
 
@@ -53,16 +53,18 @@ impl Overload {
     }
 
     /// A client has given up after `waited`, without a slot.
-    pub(super) fn on_left(&mut self, waited: Duration) {
+    pub(super) fn on_left(&mut self, waited: Duration, last: Round) {
         self.counts.left += 1;
-        self.counts.patience += waited;
+        self.judge_patience(waited, last);
     }
 
     /// A request has ended. `spoiled_after` is set if it had waited, and its client gave up while it ran.
-    pub(super) fn on_finished(&mut self, spoiled_after: Option<Duration>) {
+    pub(super) fn on_finished(&mut self, spoiled_after: Option<Duration>, last: Round) {
         self.counts.finished += 1;
-        self.counts.spoiled += u32::from(spoiled_after.is_some());
-        self.counts.patience += spoiled_after.unwrap_or_default();
+        if let Some(patience) = spoiled_after {
+            self.counts.spoiled += 1;
+            self.judge_patience(patience, last);
+        }
     }
 
     /// A request has reached `max_wait`.
@@ -71,19 +73,29 @@ impl Overload {
     }
 
     /// Judges a round, at whose end the oldest request has `waited`.
-    pub(super) fn end_round(&mut self, Round { job, is_saturated }: Round, waited: Duration) {
-        let Counts { arrived, left, finished, spoiled, patience } = std::mem::take(&mut self.counts);
+    pub(super) fn end_round(&mut self, Round { job, .. }: Round, waited: Duration) {
+        let Counts { left, spoiled, .. } = std::mem::take(&mut self.counts);
         self.growing = if self.length > self.length_before { self.growing + 1 } else { 0 };
-        self.length_before = self.length;
-        let is_wasted = left + spoiled >= 2 && (10 * left >= arrived || 5 * spoiled >= finished.max(1));
+        (self.length_before, self.calm) = (self.length, self.calm + 1);
         let backlog = (job * BACKLOG_JOBS).max(MIN_BACKLOG);
-        if is_saturated && is_wasted && arrived >= finished.max(left) {
-            self.limit_to((patience / (left + spoiled) / PATIENCE_SHARE).max(job));
-        } else if self.growing >= GROWING_ROUNDS && self.length >= MIN_LENGTH && waited > backlog {
-            self.limit_to(backlog);
-        } else {
-            self.calm += 1;
-            self.max_wait = self.max_wait.filter(|_| self.calm <= CALM_ROUNDS).map(|max| max + max / RISE);
+        if self.growing >= GROWING_ROUNDS && self.length >= MIN_LENGTH && waited > backlog {
+            (self.max_wait, self.calm, self.growing) = (Some(backlog), 0, 0);
+        } else if self.calm > CALM_ROUNDS {
+            self.max_wait = None;
+        } else if left + spoiled == 0 {
+            self.max_wait = self.max_wait.map(|max| max + max / RISE);
+        }
+    }
+
+    /// Does not wait for the end of the round, because until then all jobs may come too late.
+    fn judge_patience(&mut self, patience: Duration, last: Round) {
+        self.counts.patience += patience;
+        let Counts { arrived, left, finished, spoiled, patience } = self.counts;
+        let are_many =
+            left + spoiled >= MIN_GIVEN_UP && (10 * left >= arrived || 5 * spoiled >= finished.max(1));
+        if last.is_saturated && are_many && arrived >= finished.max(left) {
+            (self.max_wait, self.calm) =
+                (Some((patience / (left + spoiled) / PATIENCE_SHARE).max(last.job)), 0);
         }
     }
 
@@ -91,12 +103,10 @@ impl Overload {
     pub(super) fn is_blank(&self) -> bool {
         self.length == 0 && self.max_wait.is_none()
     }
-
-    fn limit_to(&mut self, max_wait: Duration) {
-        (self.max_wait, self.calm, self.growing) = (Some(max_wait), 0, 0);
-    }
 }
 
+/// Fewer clients that give up in one round prove nothing.
+const MIN_GIVEN_UP: u32 = 2;
 /// Requests may wait for this part of their clients' patience. The rest is for the job.
 const PATIENCE_SHARE: u32 = 4;
 /// With patient clients, a queue must be this long, this old and growing. Chance hardly does that below a load of 95 %.
@@ -105,7 +115,7 @@ const BACKLOG_JOBS: u32 = 20;
 const GROWING_ROUNDS: u32 = 3;
 /// Nobody gains if a patient client is rejected after less.
 const MIN_BACKLOG: Duration = Duration::from_secs(1);
-/// The longest wait rises by this part in each round, so that clients that would all be served in the end stop being rejected.
+/// The longest wait rises by this part in each round in which nobody gives up, so that clients that would all be served in the end stop being rejected.
 const RISE: u32 = 16;
 const CALM_ROUNDS: u32 = 4;
 const PAUSE_FACTOR: u32 = 4;

@@ -107,6 +107,12 @@ struct Work {
     saturated: u32,
 }
 
+impl Work {
+    fn last_round(&self) -> Round {
+        Round { job: self.job, is_saturated: self.saturated >= 2 }
+    }
+}
+
 impl<W: Clone> SlotQueue<W> {
     /// `limit` free slots. Tickets begin at `first_ticket`, which should be random so that none is valid after a restart.
     pub fn new(limit: u32, first_ticket: u32) -> Self {
@@ -188,7 +194,7 @@ impl<W: Clone> SlotQueue<W> {
             && entry.waited(now) >= self.work.job
             && let Some(service) = self.services.get_mut(&entry.waiter.caller.service)
         {
-            service.on_left(entry.waited(now));
+            service.on_left(entry.waited(now), self.work.last_round());
         }
     }
 
@@ -264,7 +270,8 @@ impl<W: Clone> SlotQueue<W> {
     fn count(&mut self, job: &Job, now: Mono) {
         if let Some(service) = self.services.get_mut(&job.service) {
             let spoiled_at = job.abandoned_at.filter(|_| job.waited > self.work.job);
-            service.on_finished(spoiled_at.map(|at| job.waited + at.since(job.started)));
+            service
+                .on_finished(spoiled_at.map(|at| job.waited + at.since(job.started)), self.work.last_round());
         }
         let work = &mut self.work;
         work.jobs += 1;
@@ -274,7 +281,7 @@ impl<W: Clone> SlotQueue<W> {
         }
         *work =
             Work { began: now, job: work.time / work.jobs, saturated: work.saturated + 1, ..Work::default() };
-        let round = Round { job: work.job, is_saturated: work.saturated > 2 };
+        let round = work.last_round();
         for service in self.services.keys().copied().collect::<Vec<_>>() {
             let waited = self.oldest(service).map_or(Duration::ZERO, |(since, _)| age(since, now));
             self.services.entry(service).or_default().end_round(round, waited);

@@ -21,6 +21,7 @@ use crate::{
         date,
         error::BoxError,
         framing::{GuardedIo, HeadLimits, Role, Work},
+        hints::UsualHints,
         http2::{
             CONNECTION_WINDOW, ClientStream, Gathering, Inflow, Link, LinkIo, MESH_MAX_FRAME_SIZE, Monitor,
             REMEMBERED_RESETS, SEND_BUFFER, SMALL_FRAME_BUDGET, STREAM_WINDOW, StreamBody, TunnelStream,
@@ -225,7 +226,9 @@ async fn read_block(body: Option<&mut StreamBody>, downstream: &Downstream) -> O
     body.client()?.flow().on_chunk(downstream.worker.clock.get());
     let block = poll_fn(|cx| body.poll_block(cx)).await.ok()?;
     body.client()?.flow().on_poll();
-    let head = field_block::parse_request(&block).ok()?;
+    let mut hints = UsualHints::default();
+    let head = field_block::parse_request_with_hints(&block, &mut hints).ok()?;
+    body.client()?.hints.set(hints);
     body.after_block(&head.headers, None).ok()?;
     Some(head)
 }

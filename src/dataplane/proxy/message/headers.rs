@@ -79,7 +79,6 @@ pub(crate) const OUTBOUND_LISTENER: HeaderValue = HeaderValue::from_static("outb
 pub(crate) const PROXY_STATUS: HeaderName = HeaderName::from_static("proxy-status");
 pub(crate) const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 static PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
-static QUEUE_NAME: HeaderName = QUEUE;
 static KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 static HTTP2_SETTINGS: HeaderName = HeaderName::from_static("http2-settings");
 /// Priority of a request, as set by its caller. It is forwarded, because every hop has its own limit.
@@ -153,7 +152,7 @@ pub(crate) fn clean_request(
     let (mut hints, mut requested_fault) = (Hints::default(), Fault::default());
     let (mut priority, mut spelling) = (Priority::default(), None);
     if found.condition {
-        hints.condition = parts.headers.remove(&QUEUE_NAME).map(|value| Condition::decode(value.as_bytes()));
+        hints.condition = parts.headers.remove(&QUEUE).map(|value| Condition::decode(value.as_bytes()));
     }
     // Identities and sidecar headers are removed, whoever sent them; only the priority is forwarded.
     for name in found.reserved.into_iter().chain(found.carried.then_some(CARRIED)) {
@@ -209,7 +208,7 @@ pub(crate) fn clean_response(parts: &mut response::Parts, switching: bool) {
     }
     clean_length(parts);
     if found.condition {
-        parts.headers.remove(&QUEUE_NAME);
+        parts.headers.remove(&QUEUE);
     }
     if !found.reserved.is_empty()
         && let Some(list) = parts.headers.remove(SPELLING)

@@ -21,7 +21,7 @@ const FIRST: HeaderName = HeaderName::from_static("x-outrigger-first");
 /// The service that was called, if a canary sends the request to another one.
 const CALLED: HeaderName = HeaderName::from_static("x-outrigger-called");
 /// In a request, its [`Condition`]; in a response, why it was declined.
-pub(crate) const QUEUE: HeaderName = HeaderName::from_static("x-outrigger-queue");
+pub(crate) static QUEUE: HeaderName = HeaderName::from_static("x-outrigger-queue");
 
 /// Information from the caller's sidecar.
 #[derive(Debug)]
@@ -36,6 +36,35 @@ pub(crate) struct Hints {
     pub(crate) called_service: Option<Box<HeaderValue>>,
     /// When this sidecar is to take the request.
     pub(crate) condition: Option<Condition>,
+}
+
+/// The hints that most requests between sidecars have, if they came in a block.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct UsualHints {
+    is_http1: bool,
+    condition: Option<Condition>,
+}
+
+impl UsualHints {
+    /// Takes what one field says. Returns false if it is no such hint.
+    #[inline]
+    pub(super) fn take(&mut self, name: &[u8], value: &[u8]) -> bool {
+        if name == b"x-outrigger-queue" {
+            self.condition = Some(Condition::decode(value));
+        } else if name == b"x-outrigger-carried" {
+            self.is_http1 = value == b"http/1.1";
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// Adds them to the hints from other fields.
+    #[inline]
+    pub(crate) fn add_to(self, hints: &mut Hints) {
+        hints.is_http1 |= self.is_http1;
+        hints.condition = self.condition.or(hints.condition);
+    }
 }
 
 impl Default for Hints {

@@ -127,7 +127,12 @@ fn begin(
     let body = ClientBody::new(body, head.version);
     let mut record = RequestRecord::begin(downstream, &head, clock::now());
     match prepare(snapshot, &mut head, &mut record) {
-        Ok(Some(info)) => Ok(Box::write(Box::new_uninit(), ClientRequest { head, info, body, record })),
+        Ok(Some(mut info)) => {
+            if let Incoming::Http2(body) = body.incoming() {
+                body.client().inspect(|stream| stream.hints.get().add_to(&mut info.hints));
+            }
+            Ok(Box::write(Box::new_uninit(), ClientRequest { head, info, body, record }))
+        }
         Ok(None) => {
             let snapshot = Arc::clone(snapshot);
             Err(Box::pin(async move {

@@ -14,7 +14,7 @@ use http::{
 };
 
 use super::is_connection_specific;
-use crate::message::framing;
+use crate::message::{framing, hints::UsualHints};
 
 /// Maximum size of a block. Unlike HEADERS, it needs room in the window of its stream. A larger head is sent with HPACK.
 pub const MAX_SIZE: usize = 16 * 1024;
@@ -119,11 +119,28 @@ pub fn size(data: &[u8]) -> Result<Option<usize>, Malformed> {
 /// # Errors
 /// See [`Malformed`]. A CONNECT is never sent as a block.
 pub fn parse_request(block: &Bytes) -> Result<request::Parts, Malformed> {
+    parse_request_without(block, |_, _| false)
+}
+
+/// Like [`parse_request`], but the fields that most requests between sidecars have become `hints`. Putting them into the map
+/// and taking them out again would cost a hundredth of a request.
+pub(crate) fn parse_request_with_hints(
+    block: &Bytes,
+    hints: &mut UsualHints,
+) -> Result<request::Parts, Malformed> {
+    parse_request_without(block, |name, value| hints.take(name, value))
+}
+
+#[inline]
+fn parse_request_without(
+    block: &Bytes,
+    takes: impl FnMut(&[u8], &[u8]) -> bool,
+) -> Result<request::Parts, Malformed> {
     let mut reader = Reader::new(block)?;
     let (mut head, ()) = Request::new(()).into_parts();
     head.version = Version::HTTP_2;
     head.method = Method::from_bytes(reader.string()?).map_err(|_| Malformed)?;
-    let authority = reader.value()?;
+    let authority = reader.string().and_then(|string| reader.value(string))?;
     let text = reader.string()?;
     let target = PathAndQuery::from_maybe_shared(block.slice_ref(text)).map_err(|_| Malformed)?;
     // `PathAndQuery` drops a fragment, and reads an empty target as `/`.
@@ -131,7 +148,7 @@ pub fn parse_request(block: &Bytes) -> Result<request::Parts, Malformed> {
         return Err(Malformed);
     }
     head.uri = target.into();
-    head.headers = reader.fields()?;
+    head.headers = reader.fields(takes)?;
     // Last, because removing it again moves the last field to its place.
     head.headers.try_append(header::HOST, authority).map_err(|_| Malformed)?;
     Ok(head)
@@ -149,7 +166,7 @@ pub fn parse_response(block: &Bytes) -> Result<response::Parts, Malformed> {
     if head.status.is_informational() {
         return Err(Malformed);
     }
-    head.headers = reader.fields()?;
+    head.headers = reader.fields(|_, _| false)?;
     Ok(head)
 }
 
@@ -180,12 +197,12 @@ impl<'a> Reader<'a> {
     }
 
     #[inline]
-    fn value(&mut self) -> Result<HeaderValue, Malformed> {
-        HeaderValue::from_maybe_shared(self.block.slice_ref(self.string()?)).map_err(|_| Malformed)
+    fn value(&self, string: &[u8]) -> Result<HeaderValue, Malformed> {
+        HeaderValue::from_maybe_shared(self.block.slice_ref(string)).map_err(|_| Malformed)
     }
 
-    /// Reads the rest of the block.
-    fn fields(&mut self) -> Result<HeaderMap, Malformed> {
+    /// Reads the rest of the block, without the fields for which `takes` is true.
+    fn fields(&mut self, mut takes: impl FnMut(&[u8], &[u8]) -> bool) -> Result<HeaderMap, Malformed> {
         let count = self.number()?;
         if count * 2 * LENGTH_SIZE > self.rest.len() {
             return Err(Malformed);
@@ -194,8 +211,11 @@ impl<'a> Reader<'a> {
         let mut has_length = false;
         NAMES.with_borrow_mut(|names| {
             for _ in 0..count {
-                let name = known_name(names, self.string()?)?;
-                let value = self.value()?;
+                let (name, value) = (self.string()?, self.string()?);
+                if takes(name, value) {
+                    continue;
+                }
+                let (name, value) = (known_name(names, name)?, self.value(value)?);
                 let is_valid = match name {
                     header::CONTENT_LENGTH => {
                         !std::mem::replace(&mut has_length, true)

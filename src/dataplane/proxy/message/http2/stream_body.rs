@@ -1,7 +1,7 @@
 //! A message body received on an HTTP/2 stream, and what the body of a request shares with the task that responds.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     pin::Pin,
     rc::Rc,
     task::{Context, Poll, ready},
@@ -17,7 +17,9 @@ use super::{
     head_limit::PeerLimit,
     link::Inflow,
 };
-use crate::message::{arena, expectation::Expectation, framing::decimal, stall_watchdog::Flow};
+use crate::message::{
+    arena, expectation::Expectation, framing::decimal, hints::UsualHints, stall_watchdog::Flow,
+};
 
 /// Maximum number of queued interim responses; more than a few would be a flood.
 const MAX_INTERIMS: usize = 16;
@@ -172,6 +174,8 @@ pub(crate) struct ClientStream {
     interims: RefCell<Vec<Response<()>>>,
     pub(crate) expectation: Expectation,
     pub(crate) head_limit: PeerLimit,
+    /// From the block of the request.
+    pub(crate) hints: Cell<UsualHints>,
 }
 
 impl ClientStream {
@@ -182,6 +186,7 @@ impl ClientStream {
             interims: RefCell::default(),
             expectation: Expectation::default(),
             head_limit,
+            hints: Cell::default(),
         }
     }
 

@@ -80,7 +80,7 @@ fn decline(declined: Declined, record: &mut RequestRecord) -> Box<Rejection> {
     record.mute();
     let reason =
         Reason::new(StatusCode::SERVICE_UNAVAILABLE, Flag::Overload, "http_request_denied", "declined");
-    Rejection::unrouted(reason).with_field(hints::QUEUE, declined.encode()).with_body(Bytes::new())
+    Rejection::unrouted(reason).with_field(hints::QUEUE.clone(), declined.encode()).with_body(Bytes::new())
 }
 
 /// Takes a slot for a request whose client cannot wait elsewhere. Returns false if none is free.

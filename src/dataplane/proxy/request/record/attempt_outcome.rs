@@ -76,7 +76,7 @@ pub(crate) fn timed_kind(outgoing: &UpstreamRequest) -> Option<RequestKind> {
 #[inline]
 pub(crate) fn declined(upstream: &UpstreamResponse, grpc: bool) -> Option<Declined> {
     sidecar_flag(upstream, grpc).filter(|flag| is_flag(flag, Flag::Overload))?;
-    upstream.response.headers().get(hints::QUEUE).map(|reason| Declined::decode(reason.as_bytes()))
+    upstream.response.headers().get(&hints::QUEUE).map(|reason| Declined::decode(reason.as_bytes()))
 }
 
 /// Records the head of a response to a request of the sidecar itself. The caller records the end of the body.

@@ -109,7 +109,7 @@ async fn connect(
     headers::set_http2_target(&mut head, cluster.tls.scheme(), outgoing.host(cluster))
         .map_err(ProxyError::bad_rewrite)?;
     head.method = Method::CONNECT;
-    head.headers.extend(outgoing.condition.map(|condition| (hints::QUEUE, condition.encode())));
+    head.headers.extend(outgoing.condition.map(|condition| (hints::QUEUE.clone(), condition.encode())));
     for name in [SEC_WEBSOCKET_KEY, CONTENT_LENGTH] {
         head.headers.remove(name);
     }

@@ -59,7 +59,7 @@ impl Exchange {
         let sent_at = clock::now();
         outgoing.add_hop_headers(deadline, sent_at);
         if let Some(condition) = outgoing.condition {
-            let _ = outgoing.head.headers.try_insert(hints::QUEUE, condition.encode());
+            let _ = outgoing.head.headers.try_insert(&hints::QUEUE, condition.encode());
         }
         let body = outgoing.body.for_attempt();
         let is_chunked = !body.is_end_stream() && !outgoing.head.headers.contains_key(header::CONTENT_LENGTH);
@@ -72,7 +72,7 @@ impl Exchange {
         lease.begin_request(&outgoing.head.method).begin(&outgoing.head, &own_fields, body);
         if outgoing.condition.is_some() {
             // The next attempt may go to another kind of endpoint.
-            outgoing.head.headers.remove(hints::QUEUE);
+            outgoing.head.headers.remove(&hints::QUEUE);
         }
         Self { lease, sent_at }
     }

@@ -25,6 +25,7 @@ use crate::{
         pool::H2Lease,
     },
 };
+use outrigger_policy::queue::Condition;
 use outrigger_rt::clock;
 use outrigger_snapshot::{Cluster, Slot, listeners::message::HeaderCase};
 use outrigger_types::Mono;
@@ -148,9 +149,8 @@ fn send(
     let is_carried = !outgoing.from_http2 && sends_http1_over_http2(cluster);
     let keeps_spelling = is_carried && outgoing.connection.http1.header_case == HeaderCase::Preserve;
     // They stay out of the head that is kept: its next attempt may go to another kind of endpoint.
-    let condition = outgoing.condition.map(|condition| (hints::QUEUE, condition.encode()));
-    let hints: [Option<&(HeaderName, HeaderValue)>; 4] = [
-        condition.as_ref(),
+    let condition = outgoing.condition.map(Condition::encode);
+    let hints: [Option<&(HeaderName, HeaderValue)>; 3] = [
         outgoing.wants_trailers.then_some(&hints::TAKES_TRAILERS),
         is_carried.then_some(&hints::FROM_HTTP1),
         (is_carried && outgoing.is_first && !outgoing.head.method.is_idempotent())
@@ -161,6 +161,7 @@ fn send(
     if sender.takes_blocks() && !keeps_spelling && outgoing.head.method != Method::HEAD {
         let mut block = BlockWriter::request(&outgoing.head, outgoing.host(cluster));
         hints.into_iter().flatten().for_each(|(name, value)| block.add(name, value));
+        condition.as_ref().inspect(|condition| block.add(&hints::QUEUE, condition));
         if let Some(block) = block.finish() {
             return sender.send_block(block, body).map_err(|error| send_error(lease, error));
         }
@@ -175,6 +176,9 @@ fn send(
     }
     for (name, value) in hints.into_iter().flatten() {
         let _ = head.headers.try_insert(name, value.clone());
+    }
+    if let Some(condition) = condition {
+        let _ = head.headers.try_insert(&hints::QUEUE, condition);
     }
     sender.send(head, body).map_err(|error| send_error(lease, error))
 }
