@@ -34,7 +34,7 @@ text_enum! {
         Failing = "/mood/failing",
         /// Responds with a delay.
         Slow = "/mood/slow",
-        /// Does one job at a time; now and then, one is long.
+        /// Does one job at a time.
         SingleWorker = "/mood/single",
     }
 }
@@ -42,12 +42,12 @@ text_enum! {
 /// Delay of slow responses: far above normal latencies, far below any timeout.
 pub(super) const SLOW_DELAY: Duration = Duration::from_millis(200);
 
-/// The jobs of a single worker: most are short, and one in so many is long.
+/// How long a job of a single worker takes.
 pub(super) const SHORT_JOB: Duration = Duration::from_millis(40);
-/// See [`SHORT_JOB`]. A health check that waits for it must not time out.
-pub(super) const LONG_JOB: Duration = Duration::from_millis(500);
-/// See [`SHORT_JOB`].
-pub(super) const LONG_JOB_EVERY: u8 = 8;
+/// The same for a job at [`LONG_JOB_PATH`].
+pub(super) const LONG_JOB: Duration = Duration::from_millis(1100);
+/// Where a single worker gets its long jobs.
+pub(super) const LONG_JOB_PATH: &str = "/charges/all";
 
 /// State of a running application.
 #[derive(Debug)]
@@ -55,9 +55,8 @@ struct Application {
     name: HeaderValue,
     /// Index in [`AppBehaviour::ALL`].
     behaviour: AtomicU8,
-    /// The single worker, and the number of its jobs, which wraps.
+    /// The single worker.
     worker: Semaphore,
-    jobs: AtomicU8,
     next: Option<NextService>,
     /// Connections to the sidecar; at most as many as there were concurrent requests.
     idle: Mutex<Vec<DemoConnection>>,
@@ -65,14 +64,7 @@ struct Application {
 
 impl Application {
     fn new(name: HeaderValue, next: Option<NextService>) -> Self {
-        Self {
-            name,
-            behaviour: AtomicU8::new(0),
-            worker: Semaphore::new(1),
-            jobs: AtomicU8::new(0),
-            next,
-            idle: Mutex::default(),
-        }
+        Self { name, behaviour: AtomicU8::new(0), worker: Semaphore::new(1), next, idle: Mutex::default() }
     }
 
     fn behaviour(&self) -> AppBehaviour {
@@ -91,7 +83,7 @@ impl Application {
         match self.behaviour() {
             AppBehaviour::Healthy => {}
             AppBehaviour::Slow => sleep(SLOW_DELAY).await,
-            AppBehaviour::SingleWorker => return self.work().await,
+            AppBehaviour::SingleWorker => return self.work(path).await,
             AppBehaviour::Failing => {
                 return self.respond(StatusCode::SERVICE_UNAVAILABLE, "the bank is unavailable\n".to_owned());
             }
@@ -103,12 +95,11 @@ impl Application {
         }
     }
 
-    async fn work(&self) -> Response<Full<Bytes>> {
+    async fn work(&self, path: &str) -> Response<Full<Bytes>> {
         let is_behind = self.worker.available_permits() == 0;
         // The semaphore is never closed.
         let _worker = self.worker.acquire().await;
-        let is_long = self.jobs.fetch_add(1, Relaxed) % LONG_JOB_EVERY == LONG_JOB_EVERY - 1;
-        sleep(if is_long { LONG_JOB } else { SHORT_JOB }).await;
+        sleep(if path == LONG_JOB_PATH { LONG_JOB } else { SHORT_JOB }).await;
         let mut response = self.respond(StatusCode::OK, "done\n".to_owned());
         if is_behind {
             response.headers_mut().insert(BEHIND, HeaderValue::from_static("1"));

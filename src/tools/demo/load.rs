@@ -1,4 +1,4 @@
-//! Sends a steady stream of requests over a few persistent connections. `tally` counts the results.
+//! Sends a steady stream of requests, or waves of them, over a few persistent connections. `tally` counts the results.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -10,12 +10,13 @@ use tokio::{
 
 use super::{
     Scenario,
+    application::LONG_JOB_PATH,
     client::{ClientError, DemoConnection, FullResponse},
     fleet::{CARTS, Fleet},
     sidecar::SERVICE,
     tally::{LoadFailure, Sample},
 };
-use outrigger_rt::{Tasks, clock, random};
+use outrigger_rt::{Tasks, clock};
 
 /// Connections to each sidecar, each with one request at a time.
 const CONNECTIONS: u32 = 4;
@@ -26,26 +27,16 @@ pub(super) const EDGE_RATE: u32 = if cfg!(debug_assertions) { 30 } else { 100 };
 /// Further requests per second at the sidecar of each cart, in the scenarios that measure shares.
 const CART_RATE: u32 = 120;
 
-/// Jobs per second at the sidecar of each cart in the scenario `queue`: three single workers are busy for 70 % of their time.
-const JOB_RATE: u32 = 11;
-
-/// Connections for those, so many that a job seldom waits for one.
-const JOB_CONNECTIONS: u32 = 16;
+/// The scenario `queue` has waves: a long job, and shortly after it a burst of short ones from each cart.
+const WAVE_PERIOD: Duration = Duration::from_millis(1500);
+const BURST_DELAY: Duration = Duration::from_millis(200);
+const BURST_JOBS: usize = 6;
 
 /// Timeout of a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Length of the queue of results. When it is full, the load waits.
 const QUEUE_CAPACITY: usize = 4096;
-
-/// How the requests of a connection follow each other.
-#[derive(Clone, Copy, Debug)]
-enum Pace {
-    /// One in each period.
-    Steady,
-    /// As many, after gaps of up to two periods, so that requests meet by chance like those of real clients.
-    Random,
-}
 
 /// The running load.
 #[derive(Debug)]
@@ -61,23 +52,24 @@ impl Load {
         let (report, samples) = mpsc::channel(QUEUE_CAPACITY);
         let (stop_tx, stop_rx) = watch::channel(());
         let mut tasks = Tasks::default();
-        let edge = ((None, fleet.edge.ports.outbound), EDGE_RATE);
-        let carts =
-            |rate| fleet.carts().enumerate().map(move |(cart, ports)| ((Some(cart), ports.outbound), rate));
-        let (targets, connections, pace): (Vec<_>, _, _) = match fleet.settings.scenario {
-            Scenario::Failures => (vec![edge], CONNECTIONS, Pace::Steady),
-            Scenario::Store | Scenario::Canary => {
-                ([edge].into_iter().chain(carts(CART_RATE)).collect(), CONNECTIONS, Pace::Steady)
+        let edge = Target { cart: None, address: fleet.edge.ports.outbound, path: "/" };
+        let carts = fleet.carts().enumerate();
+        let carts: Vec<_> = carts
+            .map(|(cart, ports)| Target { cart: Some(cart), address: ports.outbound, path: "/charges" })
+            .collect();
+        let senders: Vec<_> = match fleet.settings.scenario {
+            Scenario::Failures => steady(edge, EDGE_RATE).collect(),
+            Scenario::Store | Scenario::Canary => steady(edge, EDGE_RATE)
+                .chain(carts.iter().flat_map(|cart| steady(*cart, CART_RATE)))
+                .collect(),
+            Scenario::Queue => {
+                let long = (Target { path: LONG_JOB_PATH, ..carts[0] }, WAVE_PERIOD, Duration::ZERO);
+                let bursts = carts.iter().flat_map(|cart| [(*cart, WAVE_PERIOD, BURST_DELAY); BURST_JOBS]);
+                bursts.chain([long]).collect()
             }
-            Scenario::Queue => (carts(JOB_RATE).collect(), JOB_CONNECTIONS, Pace::Random),
         };
-        for (target, rate) in targets {
-            let period = Duration::from_secs(1) * connections / rate;
-            for index in 0..connections {
-                // Connections start at different times, for a steady load without bursts.
-                let delay = period * index / connections;
-                tasks.spawn("load", send(target, (period, pace), delay, report.clone(), stop_rx.clone()));
-            }
+        for (target, period, delay) in senders {
+            tasks.spawn("load", send(target, period, delay, report.clone(), stop_rx.clone()));
         }
         (Self { tasks, stop_tx }, samples)
     }
@@ -89,28 +81,39 @@ impl Load {
     }
 }
 
-/// `target` is the outbound listener of `cart`, or of the edge.
+/// Where the requests of one connection go.
+#[derive(Clone, Copy, Debug)]
+struct Target {
+    /// `None` for the edge.
+    cart: Option<usize>,
+    /// The outbound listener of its sidecar.
+    address: SocketAddr,
+    path: &'static str,
+}
+
+/// The connections for `rate` requests per second, each with its period and the delay of its first request.
+fn steady(target: Target, rate: u32) -> impl Iterator<Item = (Target, Duration, Duration)> {
+    let period = Duration::from_secs(1) * CONNECTIONS / rate;
+    // Connections start at different times, for a steady load without bursts.
+    (0..CONNECTIONS).map(move |index| (target, period, period * index / CONNECTIONS))
+}
+
 async fn send(
-    (cart, target): (Option<usize>, SocketAddr),
-    (period, pace): (Duration, Pace),
+    Target { cart, address, path }: Target,
+    period: Duration,
     delay: Duration,
     report: mpsc::Sender<Sample>,
     mut stop_rx: watch::Receiver<()>,
 ) {
-    let mut connection = DemoConnection::new(target);
-    let (host, path) = if cart.is_some() { (SERVICE, "/charges") } else { ("shop", "/") };
+    let mut connection = DemoConnection::new(address);
+    let host = if cart.is_some() { SERVICE } else { "shop" };
     let mut ticks = interval_at(clock::instant(clock::now()) + delay, period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut rng = random::seeded(clock::now().after(delay).as_nanos());
     loop {
         tokio::select! {
             // The channel carries no values; dropping its sender is the signal.
             _ = stop_rx.changed() => return,
             _ = ticks.tick() => {}
-        }
-        match pace {
-            Pace::Steady => {}
-            Pace::Random => ticks.reset_after(period.mul_f64(2.0 * rng.f64())),
         }
         let started = clock::now();
         let response = connection.send(Request::get(path).header(header::HOST, host), REQUEST_TIMEOUT).await;
@@ -120,6 +123,10 @@ async fn send(
         let sender = CARTS.iter().position(|cart| Some(*cart) == caller).or(cart).unwrap_or_default();
         let was_behind = response.as_ref().is_ok_and(|response| response.was_behind);
         let sample = Sample { sender, started, latency, was_behind, outcome: classify(response) };
+        // The figures are about the jobs that a long one may hold up.
+        if path == LONG_JOB_PATH && sample.outcome.is_ok() {
+            continue;
+        }
         if report.send(sample).await.is_err() {
             return;
         }

@@ -1,5 +1,5 @@
-//! The scenario `queue`: two callers send jobs to instances with a single worker, first without a limit and then with one. Pure:
-//! decides on the next action from the counts, and checks the results.
+//! The scenario `queue`: two callers send bursts of short jobs, each after a long one, to instances with a single worker, first
+//! without a limit and then with one. Pure: decides on the next action from the counts, and checks the results.
 
 use std::{fmt::Write as _, time::Duration};
 
@@ -84,15 +84,17 @@ impl OneQueue {
     /// A table with one row per round.
     pub(super) fn table(&self) -> String {
         let mut text = format!(
-            "{:<10}{:>6}{:>8}{:>11}{:>11}{:>11}  WAITED AT A BUSY INSTANCE\n",
-            "WITH", "JOBS", "FAILED", "P50", "P90", "P99"
+            "{:<10}{:>10}{:>8}{:>11}{:>11}{:>11}  WAITED AT A BUSY INSTANCE\n",
+            "WITH", "SHORT JOBS", "FAILED", "P50", "P90", "P99"
         );
         for (name, Round { tally, behind, .. }) in ROUNDS.iter().zip(&self.rounds) {
             let Tally { requests, failures, latencies, .. } = tally;
             let [p50, p90, p99] = [50, 90, 99].map(|percent| report::millis(latencies, percent));
             // Writing to a string cannot fail.
-            let _ =
-                writeln!(text, "{name:<10}{requests:>6}{failures:>8}{p50:>11}{p90:>11}{p99:>11}{behind:>27}");
+            let _ = writeln!(
+                text,
+                "{name:<10}{requests:>10}{failures:>8}{p50:>11}{p90:>11}{p99:>11}{behind:>27}"
+            );
         }
         text
     }
@@ -113,8 +115,8 @@ impl OneQueue {
 
 /// The names of the rounds.
 const ROUNDS: [&str; 2] = ["no limit", "limit 1"];
-/// Jobs in a round, which then takes about 14 s.
-const JOBS: u64 = 300;
+/// Short jobs in a round: those of eight waves.
+const JOBS: u64 = 96;
 /// After an action, until the applications have finished the jobs from before it.
 const SETTLING_TIME: Duration = Duration::from_secs(2);
 

@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 
 use super::{
     DemoError, Scenario,
-    application::{AppBehaviour, LONG_JOB, LONG_JOB_EVERY, SHORT_JOB},
+    application::{AppBehaviour, LONG_JOB, SHORT_JOB},
     commands::{self, PERCENT, Shifted},
     fleet::{Fleet, OTHER},
     one_queue::{OneQueue, QueueAction},
@@ -152,9 +152,7 @@ async fn use_single_workers(fleet: &Fleet<'_>) -> Result<String, DemoError> {
         fleet.set_behaviour(instance, AppBehaviour::SingleWorker).await?;
     }
     let [short, long] = [SHORT_JOB, LONG_JOB].map(|job| job.as_millis());
-    Ok(format!(
-        "each {SERVICE} now does one job at a time: {short} ms, or {long} ms for one in {LONG_JOB_EVERY}"
-    ))
+    Ok(format!("each {SERVICE} does one job at a time; bursts of {short} ms jobs follow one of {long} ms"))
 }
 
 async fn set_limit(fleet: &Fleet<'_>) -> Result<String, String> {
