@@ -1,5 +1,7 @@
 //! Live state of a service, which outlives snapshots: requests and retries in flight, the retry budget, panic mode.
 
+mod application;
+
 use std::{
     sync::{
         Arc, OnceLock,
@@ -40,7 +42,7 @@ pub struct ClusterLive {
     /// Created at the first wait.
     pub(super) queue: OnceLock<Arc<QueueLive>>,
     /// Set for the local application.
-    pub(super) instance: OnceLock<Box<super::instance::InstanceLive>>,
+    instance: OnceLock<Box<application::InstanceLive>>,
     /// When the service was first configured or discovered.
     known_since: Mono,
     /// When this state was created.

@@ -14,7 +14,7 @@ use std::time::Duration;
 pub use asking::{Asking, Level};
 pub use fitness::Fitness;
 pub use offers::{Next, Offers, Renewal};
-pub use slots::{Job, Leaving, SlotQueue, Ticket, Verdict, Waiter};
+pub use slots::{Job, SlotQueue, Verdict, Waiter};
 
 /// How many instances one request is offered to, or asks for their load.
 pub const WIDTH: usize = 8;
@@ -38,6 +38,24 @@ impl CallerId {
     pub fn number(name: &[u8]) -> u64 {
         xxhash_rust::xxh64::xxh64(name, 0)
     }
+}
+
+/// Names a waiting request at one instance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ticket(u64);
+
+impl Ticket {
+    /// What an instance without a limit grants.
+    pub const NONE: Self = Self(u64::MAX);
+}
+
+/// Why a request waits no longer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Leaving {
+    /// Its client has left, or its time is up.
+    GaveUp,
+    /// Any other reason.
+    Elsewhere,
 }
 
 /// When the called sidecar takes a request. The first four are ever stricter.

@@ -7,21 +7,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{
-    CallerId, GRANT_HOLD, Refusal,
+    CallerId, GRANT_HOLD, Leaving, Refusal, Ticket,
     order::{Order, Since},
     overload::{Overload, Round},
     wire::Offer,
 };
 use outrigger_types::{Mono, Priority};
-
-/// Names a waiting request at one instance.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ticket(pub(super) u64);
-
-impl Ticket {
-    /// What an instance without a limit grants.
-    pub const NONE: Self = Self(u64::MAX);
-}
 
 /// A request that needs a slot.
 #[derive(Clone, Debug)]
@@ -43,15 +34,6 @@ pub enum Verdict {
     Refused(Refusal),
     /// Its slot was not claimed in time, and has gone to another request.
     Expired,
-}
-
-/// Why a request waits no longer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Leaving {
-    /// Its client has left, or its time is up.
-    GaveUp,
-    /// Any other reason.
-    Elsewhere,
 }
 
 /// A request that has had a slot.

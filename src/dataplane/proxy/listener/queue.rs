@@ -1,5 +1,5 @@
 //! The instance's end of a link: tells a caller the load of the application, and grants slots to its waiting requests
-//! (ADR 0085, 0086). `upstream/queue` is the other end.
+//! (ADR 0085, 0086). `upstream/link.rs` is the other end.
 
 use std::{future::poll_fn, net::SocketAddr, pin::pin, rc::Rc, sync::Arc, time::Duration};
 
@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use crate::{
     context::{Worker, security::Caller, slots::caller_id, sweeper::ConnectionPermission},
-    upstream::queue::wire::Wire,
+    upstream::link::wire::Wire,
 };
 use outrigger_net::Stream;
 use outrigger_policy::{

@@ -7,6 +7,7 @@ pub mod sidecar_tunnel;
 pub(super) mod attempt;
 pub(super) mod gauge;
 pub(super) mod http2_client;
+pub(super) mod link;
 pub(super) mod pool;
 pub(super) mod prepared;
-pub(super) mod queue;
+pub(super) mod search;

@@ -13,7 +13,8 @@ use crate::{
     },
     upstream::{
         attempt::{Lease, UpstreamRequest, UpstreamResponse},
-        queue::{Found, Pending, Search, Wanted, has_instance},
+        link::Pending,
+        search::{Found, Search, Wanted, has_instance},
     },
 };
 use outrigger_policy::{

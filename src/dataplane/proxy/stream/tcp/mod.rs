@@ -8,7 +8,6 @@ pub mod first_line;
 mod detect;
 mod relay;
 pub(crate) mod session;
-mod slots;
 
 pub(crate) use detect::{
     DetectedProtocol, FirstSender, HttpDetector, clear_readiness, detect, first_sender, peek_more,

@@ -1,5 +1,7 @@
 //! One TCP connection of a client, from accept to close: chooses an endpoint, connects, copies, logs.
 
+mod slots;
+
 use std::{cell::Cell, io, net::SocketAddr, rc::Rc, sync::Arc, time::Duration};
 
 use http::{HeaderMap, Method};
@@ -8,7 +10,6 @@ use tokio::{net::TcpStream, sync::Notify};
 use super::{
     detect::{DetectedProtocol, FirstSender, HttpDetector, HttpFilter, detect, first_sender},
     relay::{Flow, RelayError, relay},
-    slots,
 };
 use crate::{
     context::{Origin, Worker, intercepted::ServerFirstDestinations, security::Caller},
@@ -17,8 +18,9 @@ use crate::{
     upstream::{
         gauge::GaugeGuard,
         health,
+        link::Pending,
         pool::{self, ConnectionOptions},
-        queue::{Pending, Search, has_instance},
+        search::{Search, has_instance},
         sidecar_tunnel::{DENIED, ForwardResult, ForwardedConnection, HTTP_ONLY},
     },
 };

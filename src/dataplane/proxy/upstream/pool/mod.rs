@@ -18,8 +18,8 @@ use rustc_hash::FxHashMap;
 use tokio::io::AsyncWriteExt;
 
 use super::{
+    link::Link,
     prepared,
-    queue::Link,
     sidecar_tunnel::{self, DENIED, ForwardError, ForwardOutcome, ForwardResult, HTTP_ONLY},
 };
 use crate::message::{

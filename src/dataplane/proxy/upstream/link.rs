@@ -1,5 +1,7 @@
 //! The caller's end of a link: one connection from a worker to the sidecar of an endpoint, for questions and offers.
 
+pub(crate) mod wire;
+
 use std::{
     cell::{Cell, RefCell},
     collections::VecDeque,
@@ -12,7 +14,7 @@ use std::{
 
 use rustc_hash::FxHashMap;
 
-use super::wire::Wire;
+use self::wire::Wire;
 use crate::message::waker::WakerSlot;
 use outrigger_identity::{Alpn, PeerTls, TlsRefusal};
 use outrigger_net::{
@@ -96,10 +98,15 @@ pub(crate) struct Pending {
     is_offer: bool,
     inbox: Rc<Inbox>,
     tag: u64,
-    pub(super) leaving: Leaving,
+    leaving: Leaving,
 }
 
 impl Pending {
+    /// Ends an offer whose request goes on elsewhere. Dropping it says that the client has given up.
+    pub(crate) fn withdraw(mut self) {
+        self.leaving = Leaving::Elsewhere;
+    }
+
     /// For a TCP connection that has used its grant. It may have taken that of another connection, which then needs this one.
     pub(crate) fn keep(mut self) {
         self.is_offer = false;

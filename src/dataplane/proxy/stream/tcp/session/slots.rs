@@ -5,10 +5,13 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use tokio::net::TcpStream;
 
-use super::session::ConnectFailure;
+use super::ConnectFailure;
 use crate::{
     context::{Worker, security::Caller, slots::caller_id},
-    upstream::queue::{Pending, Search, Wanted},
+    upstream::{
+        link::Pending,
+        search::{Search, Wanted},
+    },
 };
 use outrigger_policy::{queue::Refusal, usual::RequestKind};
 use outrigger_rt::clock;

@@ -1,18 +1,16 @@
 //! Finds the instance for a request by talking to the sidecars of several: asks for their load, and waits for the first that
 //! has a slot (ADR 0085, 0086). `policy/queue` decides; `listener/queue.rs` is the other end.
 
-mod link;
-pub(crate) mod wire;
-
 use std::{rc::Rc, sync::Arc, time::Duration};
 
-use self::link::{Inbox, Reply};
-pub(crate) use self::link::{Link, Pending};
-use super::pool::Pools;
+use super::{
+    link::{Inbox, Link, Pending, Reply},
+    pool::Pools,
+};
 use outrigger_policy::{
     balance::{BalanceParams, Candidate as _, Rival},
     queue::{
-        Leaving, Load, Next, Offers, Refusal, Renewal, Ticket, WIDTH,
+        Load, Next, Offers, Refusal, Renewal, Ticket, WIDTH,
         wire::{Answer, Offer, Question},
     },
     usual::RequestKind,
@@ -248,13 +246,6 @@ fn choose(cluster: &Cluster, answers: &[(usize, u32, Option<Reply>)]) -> Asked {
         .unzip();
     let drawn = answers.first().map(|(index, ..)| *index).filter(|_| known.is_empty());
     Asked { least: indices.get(Rival::least(&rivals)).copied().or(drawn), is_limited }
-}
-
-impl Pending {
-    /// Ends an offer whose request goes on elsewhere.
-    pub(crate) fn withdraw(mut self) {
-        self.leaving = Leaving::Elsewhere;
-    }
 }
 
 const INSTANCE_POLL_INTERVAL: Duration = Duration::from_millis(100);
