@@ -465,6 +465,7 @@ impl Builder<'_> {
         let local = &self.inputs.params.local;
         let cluster = Arc::new(self.cluster(&Arc::new(local.cluster()), &[], true));
         let first_ticket = self.inputs.seed;
+        cluster.live.set_max_connections(cluster.params.limits.max_connections);
         cluster.live.set_limit(local.concurrency.limit, || SlotMetrics::resolve(self.registry), first_ticket);
         let metrics = HttpMetrics::resolve(self.registry, Direction::Inbound, &local.name, INBOUND_ROUTE);
         let name: Arc<str> = INBOUND_ROUTE.into();

@@ -2,7 +2,7 @@
 
 use std::sync::{
     Arc, Mutex, MutexGuard, OnceLock, PoisonError,
-    atomic::{AtomicBool, Ordering::Relaxed},
+    atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
 };
 
 use super::ClusterLive;
@@ -16,6 +16,7 @@ use outrigger_types::Mono;
 pub(super) struct InstanceLive {
     /// Created with the first limit.
     slots: OnceLock<Arc<Slots>>,
+    max_connections: AtomicU32,
     /// Whether `fitness` has any failure, so that other requests need no lock.
     has_failed: AtomicBool,
     fitness: Mutex<Fitness>,
@@ -34,6 +35,16 @@ impl ClusterLive {
         if limit.is_some() || slots.get().is_some() {
             slots.get_or_init(|| Arc::new(Slots::new(metrics(), seed))).set_limit(limit);
         }
+    }
+
+    /// Sets the limit of connections to the local application. Call it before [`Self::set_limit`], which may start requests.
+    pub fn set_max_connections(&self, max: u32) {
+        self.instance.get_or_init(Box::default).max_connections.store(max, Relaxed);
+    }
+
+    /// That limit, if this is the local application. A request that has waited for a slot may have an older one in its snapshot.
+    pub fn max_connections(&self) -> Option<u32> {
+        self.instance.get().map(|instance| instance.max_connections.load(Relaxed))
     }
 
     /// Whether this is the state of the local application.

@@ -300,7 +300,7 @@ impl H1Lease {
         now: Mono,
     ) -> Option<Self> {
         pool.idle_timeout.set(cluster.params.idle_timeout);
-        pool.h1.share.follow(&cluster.params.limits);
+        pool.h1.share.follow(cluster);
         if let Some(connection) = pool.h1.take_pinned(client, cluster.tls.epoch()) {
             connection.gauge.set_idle(false);
             let mut lease = Self::new(pool, connection, Reuse::Reused);
@@ -325,7 +325,7 @@ impl H1Lease {
         }
         // The new connection replaces an idle one that cannot be used: the endpoint may have one worker per connection.
         pool.h1.drop_oldest();
-        let permit = match pool.h1.share.quota.try_acquire(&cluster.params.limits) {
+        let permit = match pool.h1.share.quota.try_acquire(cluster) {
             Some(permit) => permit,
             None => match wait_in_queue(pool, cluster, options).await? {
                 ControlFlow::Break(lease) => return Ok(lease),

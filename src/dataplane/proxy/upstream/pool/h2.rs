@@ -288,7 +288,7 @@ fn next_grant(pool: &Rc<EndpointPool>, cluster: &Cluster, now: Mono) -> Option<G
     if pool.h2.is_opening(now) {
         return None;
     }
-    if let Some(permit) = pool.h2.share.quota.try_acquire(&cluster.params.limits) {
+    if let Some(permit) = pool.h2.share.quota.try_acquire(cluster) {
         return Some(Grant::Open(ConnectPermit::new(pool, permit)));
     }
     // A silent or congested connection is used only if no other may be opened.
@@ -407,7 +407,7 @@ impl H2Lease {
         now: Mono,
     ) -> Result<Self, ProxyError> {
         pool.idle_timeout.set(cluster.params.idle_timeout);
-        pool.h2.share.follow(&cluster.params.limits);
+        pool.h2.share.follow(cluster);
         open_or_wait(pool, cluster, options.connect_timeout, now).await
     }
 
@@ -415,7 +415,7 @@ impl H2Lease {
     #[inline]
     pub(crate) fn take_accepted(pool: &Rc<EndpointPool>, cluster: &Cluster, now: Mono) -> Option<Self> {
         pool.idle_timeout.set(cluster.params.idle_timeout);
-        pool.h2.share.follow(&cluster.params.limits);
+        pool.h2.share.follow(cluster);
         let connection = pool.h2.find_good(cluster, now)?;
         (connection.has_settings() && pool.h2.waiters.borrow().is_empty())
             .then(|| Self::new(pool, connection, true, now))

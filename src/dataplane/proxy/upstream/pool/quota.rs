@@ -83,9 +83,9 @@ impl<T> Default for Quota<T> {
 
 impl<T> Quota<T> {
     /// Returns a permit; `None` at the limit.
-    pub(super) fn try_acquire(self: &Arc<Self>, limits: &Limits) -> Option<Permit<T>> {
+    pub(super) fn try_acquire(self: &Arc<Self>, cluster: &Cluster) -> Option<Permit<T>> {
         let mut state = self.lock();
-        state.follow(limits);
+        state.follow(cluster);
         let has_room = state.queue.is_empty() && state.permits < state.max_connections;
         state.permits += u32::from(has_room);
         self.settle(state);
@@ -128,7 +128,7 @@ impl<T> Quota<T> {
 
     fn enqueue(self: &Arc<Self>, waiter: Waiter<T>) -> Ticket<'_, T> {
         let mut state = self.lock();
-        state.follow(&waiter.cluster.params.limits);
+        state.follow(&waiter.cluster);
         let number = state.next_ticket;
         state.next_ticket += 1;
         state.queue.insert(number, waiter);
@@ -177,8 +177,10 @@ impl<T> Quota<T> {
 }
 
 impl<T> State<T> {
-    fn follow(&mut self, limits: &Limits) {
-        self.max_connections = limits.max_connections;
+    fn follow(&mut self, cluster: &Cluster) {
+        let limits = &cluster.params.limits;
+        let current = cluster.live.max_connections().filter(|_| limits.max_connections != UNLIMITED);
+        self.max_connections = current.unwrap_or(limits.max_connections);
         self.max_pending = limits.max_pending_requests;
     }
 
@@ -288,10 +290,11 @@ impl<T: 'static> Share<T> {
 
     /// Takes note of a reload. Otherwise a lower limit would have no effect while the open connections suffice.
     #[inline]
-    pub(super) fn follow(&self, limits: &Limits) {
-        if self.max_connections.replace(limits.max_connections) != limits.max_connections {
+    pub(super) fn follow(&self, cluster: &Cluster) {
+        let max_connections = cluster.params.limits.max_connections;
+        if self.max_connections.replace(max_connections) != max_connections {
             let mut state = self.quota.lock();
-            state.follow(limits);
+            state.follow(cluster);
             self.quota.settle(state);
         }
     }
