@@ -139,7 +139,13 @@ pub(crate) async fn wait(
     let caller = caller_id(record.downstream.caller.as_deref(), record.client.ip);
     // A machine whose probes fail is restarted.
     let priority = if record.downstream.only_probes { Priority::Critical } else { priority };
+    let rules = record.downstream.worker.snapshot.peek().access_fingerprint();
     let slot = waiting::wait(cluster, deadline, record, slots.wait(caller, priority)).await?;
+    if let Some(permit) = &record.permit
+        && record.downstream.worker.snapshot.peek().access_fingerprint() != rules
+    {
+        permit.expire();
+    }
     record.admitted.fixed_slot = Some(Rc::new(slot.map_err(ProxyError::queue_refused)?));
     Ok(())
 }

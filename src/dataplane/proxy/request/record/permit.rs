@@ -47,6 +47,11 @@ impl AuthorizedRequest {
         }
     }
 
+    /// Makes the next [`Self::is_forbidden`] read the rules, without the grace period of a request that is running.
+    pub(crate) fn expire(&self) {
+        self.generation.set(self.generation.get().wrapping_sub(1));
+    }
+
     /// Whether the request is denied by the current rules. Costs one comparison unless the rules have changed.
     pub(crate) fn is_forbidden(&self, downstream: &Downstream) -> bool {
         let current = downstream.worker.policy_changes.generation.get();
