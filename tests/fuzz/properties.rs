@@ -3,6 +3,8 @@
 
 #[path = "gossip.rs"]
 mod gossip;
+#[path = "queue.rs"]
+mod queue;
 #[path = "quorum.rs"]
 mod quorum;
 #[path = "rate_limits.rs"]
@@ -48,6 +50,7 @@ use outrigger::{
 use self::gossip::changed;
 pub(crate) use self::{
     gossip::{gossip_envelope, gossip_message, gossip_packet},
+    queue::queue_link,
     quorum::{store_quorum, store_quorum_disk},
     rate_limits::demand_report,
     store::{backup, rpc_head, store_bodies, store_commands, store_founding, store_image, store_record},
@@ -57,7 +60,7 @@ pub(crate) use self::{
 pub(crate) type Property = (&'static str, fn(&[u8]));
 
 /// All properties.
-pub(crate) const ALL: [Property; 39] = [
+pub(crate) const ALL: [Property; 40] = [
     ("h1_head", h1_head),
     ("h1_chunked", h1_chunked),
     ("h1_guard", h1_guard),
@@ -88,6 +91,7 @@ pub(crate) const ALL: [Property; 39] = [
     ("gossip_packet", gossip_packet),
     ("gossip_message", gossip_message),
     ("demand_report", demand_report),
+    ("queue_link", queue_link),
     ("rpc_head", rpc_head),
     ("store_bodies", store_bodies),
     ("store_commands", store_commands),
