@@ -41,6 +41,7 @@ mod mtls_rotation;
 mod outcomes;
 mod pipelining;
 mod protocols;
+mod queue;
 mod reauthorization;
 mod request_heads;
 mod retries;

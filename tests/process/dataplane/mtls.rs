@@ -106,7 +106,7 @@ pub(crate) async fn dual_protocol_app() -> App {
     .await
 }
 
-async fn is_http2(stream: &tokio::net::TcpStream) -> bool {
+pub(crate) async fn is_http2(stream: &tokio::net::TcpStream) -> bool {
     let mut start = [0; 4];
     loop {
         match stream.peek(&mut start).await {
