@@ -20,10 +20,28 @@ use super::{
     show::without_nulls,
     yaml,
 };
+use crate::sections::resilience::AUTO;
 use outrigger_directory::DirectoryParams;
 
 /// Returns the effective configuration as JSON in the format of the file, with masked secrets.
+///
+/// Programs read `panic_threshold` as a number, so `auto` is shown as the share that circuit breakers keep in use.
 pub fn effective_json(bundle: &Config) -> Value {
+    let mut document = masked_document(bundle);
+    let to_number = |section: &mut Value| {
+        if let Some(threshold) = section.get_mut("panic_threshold").filter(|threshold| **threshold == AUTO) {
+            *threshold = AUTO_AS_NUMBER.into();
+        }
+    };
+    document.get_mut("defaults").into_iter().for_each(to_number);
+    let services = document.get_mut("services").and_then(Value::as_object_mut);
+    services.into_iter().flat_map(|services| services.values_mut()).for_each(to_number);
+    document
+}
+
+const AUTO_AS_NUMBER: u8 = 50;
+
+fn masked_document(bundle: &Config) -> Value {
     let mut document = document(bundle);
     for pointer in &bundle.masked {
         mask::value_at(&mut document, pointer);
@@ -42,7 +60,7 @@ pub fn effective_json(bundle: &Config) -> Value {
 /// Returns the effective configuration as YAML. If no secrets are masked, it is a valid configuration with the same
 /// meaning.
 pub fn effective_yaml(bundle: &Config) -> String {
-    let document = effective_json(bundle);
+    let document = masked_document(bundle);
     // In the order of the documentation, because serde_json sorts by name.
     let keys = parse::ROOT.known.iter().filter_map(|key| document.get(key).map(|value| (*key, value)));
     keys.filter_map(|(key, value)| yaml::write(&json!({ key: value }))).collect()

@@ -56,7 +56,8 @@ fn read(node: &Node, report: &mut Report) -> Option<BalanceParams> {
     let policies = Policy::ALL.map(|policy| (policy.as_str(), policy));
     let policy = value::word(policy_node, &policies, &[], report)?;
     let full_scan = fields.value("full_scan", &FLAG, false, report);
-    if policy != Policy::LeastRequest {
+    // `peak_ewma` always scans, and says so when it is shown.
+    if policy != Policy::LeastRequest && !(policy == Policy::PeakEwma && full_scan) {
         reject_unused(&fields, "full_scan", "only for `least_request`", policy_node, report);
     }
     if !matches!(policy, Policy::RingHash | Policy::Maglev | Policy::JumpHash) {
@@ -157,7 +158,7 @@ pub(crate) fn only_true(node: &Node, report: &mut Report) -> Option<()> {
 
 fn show(balance: &BalanceParams) -> Value {
     let policy = match balance {
-        BalanceParams::PeakEwma => Policy::PeakEwma,
+        BalanceParams::PeakEwma => return json!({ "policy": Policy::PeakEwma.as_str(), "full_scan": true }),
         BalanceParams::LeastRequest { full_scan } => {
             return json!({ "policy": Policy::LeastRequest.as_str(), "full_scan": full_scan });
         }
