@@ -348,8 +348,8 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
     # otherwise HTTP/1.1. `tcp` forwards connections as a byte stream
     protocol: auto
     load_balancer: # How the sidecar chooses an endpoint. Default: `defaults.load_balancer`
-      # `peak_ewma` compares two random endpoints, and avoids one that is much slower, has stopped answering, or has just
-      # failed. `least_request` compares two random endpoints, and takes the one with fewer concurrent requests;
+      # `peak_ewma` takes the endpoint with the least load, and avoids one that is much slower, has stopped answering, or has
+      # just failed. `least_request` compares two random endpoints, and takes the one with fewer concurrent requests;
       # with `full_scan: true`, it compares all endpoints. `round_robin` and its other name `weighted_round_robin` take the
       # endpoints in turn, and `random` randomly. `ring_hash`, `maglev` and `jump_hash` choose by `hash_on`. All heed weights,
       # except for `jump_hash`, which also needs a list of endpoints that grows only at its end

@@ -284,6 +284,11 @@ impl TrackRecord {
             && (self.has_lost.load(Relaxed) || self.is_overdue(now))
     }
 
+    /// Whether the last attempt began so long ago that another may test the endpoint.
+    pub fn is_due_for_test(&self, now: Mono) -> bool {
+        now.since(self.last_started.get()) >= PROMPT && self.standing(now).burden <= 1.0
+    }
+
     /// What a caller should check in the next response. Caution outlasts the doubt, because an endpoint may flap.
     #[inline]
     pub fn caution(&self, now: Mono) -> Caution {

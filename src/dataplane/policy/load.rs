@@ -33,13 +33,22 @@ pub struct OpenRequests {
     /// The current generation, the open requests of the one before, and its own. Older ones are parked.
     recent: AtomicU64,
     generation_began: AtomicU64,
+    /// The most that were ever parked at once. The endpoint can work beside that many.
+    most_parked: AtomicU32,
+    /// The open requests that are known to be long.
+    long: AtomicU32,
     /// When a request last ended well, or began at an idle endpoint.
     progress_at: AtomicU64,
+    /// When a brief request last ended well, or one began beside none but parked ones.
+    still_since: AtomicU64,
 }
 
 /// Says when a request began; [`OpenRequests::end`] needs it.
 #[derive(Clone, Copy, Debug)]
-pub struct Generation(u16);
+pub struct Generation {
+    number: u16,
+    is_long: bool,
+}
 
 impl OpenRequests {
     /// A request begins.
@@ -48,13 +57,29 @@ impl OpenRequests {
         if self.all.fetch_add(1, Relaxed) == 0 {
             self.progress_at.store(now.as_nanos(), Relaxed);
         }
-        Generation((self.recent.fetch_add(1, Relaxed) >> GENERATION_SHIFT) as u16)
+        let recent = self.recent.fetch_add(1, Relaxed);
+        if recent << u16::BITS == 0 {
+            self.still_since.store(now.as_nanos(), Relaxed);
+        }
+        Generation { number: (recent >> GENERATION_SHIFT) as u16, is_long: false }
+    }
+
+    /// Says whether a request that has just begun `is_long`. As many of those as were ever parked need not be passed again.
+    #[inline]
+    pub fn classify(&self, generation: &mut Generation, is_long: impl FnOnce() -> bool) {
+        if self.most_parked.load(Relaxed) > 0 && is_long() {
+            generation.is_long = true;
+            self.long.fetch_add(1, Relaxed);
+        }
     }
 
     /// A request has ended, in whatever way.
     #[inline]
-    pub fn end(&self, Generation(began_in): Generation) {
+    pub fn end(&self, Generation { number: began_in, is_long }: Generation) {
         self.all.fetch_sub(1, Relaxed);
+        if is_long {
+            self.long.fetch_sub(1, Relaxed);
+        }
         let _ = self.recent.fetch_update(Relaxed, Relaxed, |recent| {
             let age = ((recent >> GENERATION_SHIFT) as u16).wrapping_sub(began_in);
             let shift = (age < 2).then(|| u32::from(age) * COUNT_BITS)?;
@@ -66,13 +91,24 @@ impl OpenRequests {
     /// A request has succeeded after `took`.
     #[inline]
     pub fn note_success(&self, took: Duration, now: Mono) {
+        let last_progress = Mono::from_nanos(self.progress_at.load(Relaxed));
         self.progress_at.store(now.as_nanos(), Relaxed);
-        if took < BRIEF && now.since(Mono::from_nanos(self.generation_began.load(Relaxed))) >= GENERATION {
+        if took >= BRIEF {
+            return;
+        }
+        // It has passed all others if none has made room for it.
+        let was_still = self.is_at_standstill(now) && now.since(last_progress) > took;
+        self.still_since.store(now.as_nanos(), Relaxed);
+        if now.since(Mono::from_nanos(self.generation_began.load(Relaxed))) >= GENERATION {
             self.generation_began.store(now.as_nanos(), Relaxed);
             let _ = self.recent.fetch_update(Relaxed, Relaxed, |recent| {
-                let next = (recent >> GENERATION_SHIFT).wrapping_add(1) << GENERATION_SHIFT;
-                Some(next | (recent & COUNT_MASK) << COUNT_BITS)
+                let next =
+                    (recent >> GENERATION_SHIFT).wrapping_add(1 + u64::from(was_still)) << GENERATION_SHIFT;
+                Some(if was_still { next } else { next | (recent & COUNT_MASK) << COUNT_BITS })
             });
+            // After a standstill, the request that has just succeeded is among them.
+            let parked = self.all.load(Relaxed).saturating_sub(self.unparked() + u32::from(was_still));
+            self.most_parked.fetch_max(parked, Relaxed);
         }
     }
 
@@ -82,10 +118,24 @@ impl OpenRequests {
         match length {
             Length::Long => self.all.load(Relaxed),
             Length::Brief => {
-                let recent = self.recent.load(Relaxed);
-                ((recent & COUNT_MASK) + (recent >> COUNT_BITS & COUNT_MASK)) as u32
+                let harmless = self.long.load(Relaxed).min(self.most_parked.load(Relaxed));
+                self.unparked().min(self.all.load(Relaxed).saturating_sub(harmless))
             }
         }
+    }
+
+    #[inline]
+    fn unparked(&self) -> u32 {
+        let recent = self.recent.load(Relaxed);
+        ((recent & COUNT_MASK) + (recent >> COUNT_BITS & COUNT_MASK)) as u32
+    }
+
+    /// Whether requests are open that are not parked, and no brief one has ended well for seconds. Only another request can show whether
+    /// they block the endpoint, or are long polls.
+    #[inline]
+    pub fn is_at_standstill(&self, now: Mono) -> bool {
+        now.since(Mono::from_nanos(self.still_since.load(Relaxed))) >= STANDSTILL
+            && self.load(Length::Brief) > 0
     }
 
     /// How long a request that usually takes `job` may have to wait for others; zero if none is in its way.
@@ -147,6 +197,7 @@ impl JobTimes {
 /// A request that takes less is brief. A tenth of a generation, so that hardly any is parked itself.
 const BRIEF: Duration = Duration::from_millis(100);
 const GENERATION: Duration = Duration::from_secs(1);
+const STANDSTILL: Duration = Duration::from_secs(2);
 const COUNT_BITS: u32 = 24;
 const COUNT_MASK: u64 = (1 << COUNT_BITS) - 1;
 const GENERATION_SHIFT: u32 = 2 * COUNT_BITS;
@@ -187,6 +238,31 @@ mod tests {
         assert_eq!((open.load(Length::Brief), open.load(Length::Long)), (1, 1));
         open.end(other);
         assert_eq!((open.load(Length::Brief), open.load(Length::Long)), (0, 0));
+    }
+
+    #[test]
+    fn one_brief_request_ends_a_standstill_and_parks_all() {
+        let open = OpenRequests::default();
+        open.begin(at(0));
+        assert!(!open.is_at_standstill(at(1999)) && open.is_at_standstill(at(2000)));
+        finish(&open, 2000, 2001);
+        assert_eq!(
+            (open.is_at_standstill(at(9000)), open.load(Length::Brief), open.load(Length::Long)),
+            (false, 0, 1)
+        );
+    }
+
+    #[test]
+    fn long_requests_are_parked_at_once_up_to_the_number_that_was_passed() {
+        let open = OpenRequests::default();
+        let first = open.begin(at(0));
+        finish(&open, 2000, 2001);
+        open.end(first);
+        let loads = [3000, 3001].map(|millis| {
+            open.classify(&mut open.begin(at(millis)), || true);
+            open.load(Length::Brief)
+        });
+        assert_eq!(loads, [0, 1]);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use outrigger_policy::{
     breaker::{Admit, Ticket},
     classify::{Outcome, Sample},
     ewma::Attempt,
-    load::Generation,
+    load::{Generation, Length},
     usual::RequestKind,
 };
 use outrigger_rt::clock;
@@ -109,6 +109,8 @@ impl Admission {
             let is_usual = self.endpoint.cluster.is_usual(kind);
             self.attempt = self.endpoint.live.track_record().begin(self.attempt.started, is_usual);
             self.waits().begin(self.attempt.started);
+            let is_long = || Length::of(self.endpoint.cluster.job_time(kind)) == Length::Long;
+            self.endpoint.live.open_requests().classify(&mut self.generation, is_long);
         }
     }
 

@@ -116,6 +116,25 @@ impl Cluster {
         None
     }
 
+    /// Draws an endpoint of `selection`, and admits a test there if it is at a standstill. The default balancer would otherwise
+    /// avoid it for as long as a long poll lasts, and nobody would learn whether it hangs.
+    #[inline]
+    pub fn admit_test(
+        &self,
+        selection: SelectionId,
+        now: Mono,
+        rng: &mut fastrand::Rng,
+    ) -> Option<(usize, Admission)> {
+        let group = rng.choice(self.selection(selection).groups())?;
+        let at = rng.usize(0..group.endpoints().len().max(1));
+        let endpoint =
+            group.endpoints().get(at).filter(|one| one.live.open_requests().is_at_standstill(now))?;
+        let is_due = group.share() > 0.0
+            && endpoint.eligible(now)
+            && endpoint.live.track_record().is_due_for_test(now);
+        Some((group.indices().nth(at).filter(|_| is_due)?, endpoint.admit(now)?))
+    }
+
     /// Picks one of [`Self::last_resorts`] at random.
     #[must_use]
     pub fn admit_any(

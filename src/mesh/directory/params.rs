@@ -161,7 +161,11 @@ impl LocalServiceParams {
             source: EndpointSource::Static(Vec::new()),
             protocol: Protocol::Auto,
             health_check: None,
-            limits: Limits { max_connections: u32::MAX, ..self.cluster().limits },
+            limits: Limits {
+                max_connections: u32::MAX,
+                queue_timeout: self.connect_timeout,
+                ..self.cluster().limits
+            },
             // The right timeout of an unknown service is unknown, too.
             calls: CallParams::unlimited(self.retry()),
             ..self.cluster()
@@ -197,7 +201,8 @@ impl LocalServiceParams {
                 // An idle connection may hold a worker of the application. Otherwise the listener limits them already.
                 max_connections: self.concurrency.max_connections(),
                 max_pending_requests: u32::MAX,
-                queue_timeout: self.connect_timeout,
+                // Requests from before a limit have connections, but no slots.
+                queue_timeout: Duration::from_secs(3600),
                 max_requests_per_connection: None,
                 max_connection_age: None,
             },

@@ -48,6 +48,8 @@ impl Candidate for SimulatedEndpoint {
 struct World {
     endpoints: Vec<SimulatedEndpoint>,
     balancer: Balancer,
+    /// Whether requests test endpoints that are at a standstill.
+    tests: bool,
     rng: fastrand::Rng,
     /// The percentage of requests that take longer at any endpoint, and their time in milliseconds.
     long: (u32, u64),
@@ -72,6 +74,7 @@ impl World {
             balancer: Balancer::new(params, &endpoints, seed),
             endpoints,
             rng: fastrand::Rng::with_seed(seed),
+            tests: *params == BalanceParams::PeakEwma,
             long: (0, 0),
             now: 1_000_000,
             under_way: BinaryHeap::new(),
@@ -99,13 +102,23 @@ impl World {
             let (now, key) = (Self::mono(self.now), key.or(Some(self.rng.u64(..))));
             let extra = if self.rng.u32(0..100) < self.long.0 { self.long.1 } else { 0 };
             let length = Length::of(Some(Duration::from_millis(extra + self.endpoints[0].millis)));
-            let index =
-                self.balancer.pick_for(&self.endpoints, &[], (key, length), now, &mut self.rng).unwrap();
+            let drawn = self.rng.usize(0..self.endpoints.len());
+            let SimulatedEndpoint { open, record, .. } = &self.endpoints[drawn];
+            let is_test = self.tests
+                && length == Length::Brief
+                && open.is_at_standstill(now)
+                && record.is_due_for_test(now);
+            let index = if is_test {
+                drawn
+            } else {
+                self.balancer.pick_for(&self.endpoints, &[], (key, length), now, &mut self.rng).unwrap()
+            };
             let endpoint = &mut self.endpoints[index];
             // A failure is fast, so a latency-based policy could prefer the failing endpoint.
             let takes = if endpoint.failing { 100 } else { (endpoint.millis + extra) * 1000 };
-            self.attempts
-                .push((endpoint.record.begin(now, extra + endpoint.millis < 1000), endpoint.open.begin(now)));
+            let mut generation = endpoint.open.begin(now);
+            endpoint.open.classify(&mut generation, || length == Length::Long);
+            self.attempts.push((endpoint.record.begin(now, extra + endpoint.millis < 1000), generation));
             self.under_way.push(Reverse((self.now + takes, index, self.attempts.len() - 1)));
             got[index] += 1;
         }
@@ -154,14 +167,17 @@ fn peak_ewma_does_not_starve_a_slightly_slower_endpoint() {
 }
 
 #[test]
-fn peak_ewma_spreads_a_mix_of_short_and_long_requests_evenly() {
+fn peak_ewma_shuns_no_endpoint_in_a_mix_of_short_and_long_requests() {
     for long in [(1, 20_000), (10, 3000), (50, 20_000), (100, 20_000), (10, 200), (50, 100), (90, 100)] {
         for (seconds, rate) in [(30, 40), (600, 2)] {
             for seed in 0..14 {
                 let mut world = World { long, ..World::new(&BalanceParams::PeakEwma, 3, 2, seed) };
+                // The endpoints first show that they work beside long requests.
+                world.run(60, rate, None);
                 let got = world.run(seconds, rate, None);
+                // Brief requests avoid an endpoint that has more long ones than ever before, until one has passed them.
                 assert!(
-                    (0..3).all(|index| share(&got, index) > 0.7 / 3.0),
+                    (0..3).all(|index| share(&got, index) > 0.4 / 3.0),
                     "{long:?} {rate} {seed}: {got:?}"
                 );
             }

@@ -106,17 +106,9 @@ fn under_lasting_overload_the_instances_do_useful_work() {
             let mut world = World::new(Setting { patience, ..WORKERS }, seed);
             world.add_traffic(load, 65.0);
             let ends = world.run();
-            let is_served =
-                |(end, request): &(&End, &Request)| request.runs == 1 && matches!(end, End::Served(_));
-            let useful: f64 =
-                ends.iter().zip(&world.requests).filter(is_served).map(|(_, one)| one.work).sum();
+            let in_time = served(&ends).len() as f64 / (65.0 * 6.0 / WORKERS.job);
             let (rejected, gave_up) = (count(&ends, End::Rejected), count(&ends, End::GaveUp));
-            println!(
-                "{load}: {} {} {rejected} {gave_up}",
-                useful / 390.0,
-                served(&ends).len() as f64 / 1560.0
-            );
-            assert!(useful / (65.0 * 6.0) > 0.8 && rejected > 2 * gave_up, "{useful} {rejected} {gave_up}");
+            assert!(in_time >= 0.9 && rejected > 3 * gave_up, "{load}: {in_time} {rejected} {gave_up}");
         }
     });
 }

@@ -1,7 +1,7 @@
 //! The called sidecar's side of one request: declines it if its condition does not hold, and gets it a slot of the application
 //! (ADR 0085, 0086).
 
-use std::{rc::Rc, sync::Arc};
+use std::rc::Rc;
 
 use bytes::Bytes;
 use http::StatusCode;
@@ -29,8 +29,8 @@ use outrigger_policy::{
     usual::RequestKind,
 };
 use outrigger_rt::clock;
-use outrigger_snapshot::{Cluster, InboundApp, Slots};
-use outrigger_types::{Flag, Priority};
+use outrigger_snapshot::{Cluster, InboundApp};
+use outrigger_types::{Direction, Flag, Priority};
 
 /// Checks the condition that the sidecar of the caller has sent, and takes a slot if that cannot wait.
 ///
@@ -83,19 +83,26 @@ fn decline(declined: Declined, record: &mut RequestRecord) -> Box<Rejection> {
     Rejection::unrouted(reason).with_field(hints::QUEUE.clone(), declined.encode()).with_body(Bytes::new())
 }
 
-/// Takes a slot for a request whose client cannot wait elsewhere. Returns false if none is free.
+/// Gives `outgoing` the slot that the request has, or a free one. Returns false if `cluster` has a limit, and none is free.
 #[inline]
-pub(crate) fn try_take(slots: &Arc<Slots>, record: &mut RequestRecord) -> bool {
+pub(crate) fn try_take(
+    cluster: &Cluster,
+    record: &mut RequestRecord,
+    outgoing: &mut UpstreamRequest,
+) -> bool {
+    let Some(slots) = cluster.live.slots() else { return true };
     if record.admitted.fixed_slot.is_none() {
         let service = service_id(record.downstream.caller.as_deref());
-        record.admitted.fixed_slot = slots.try_take(service, clock::now()).map(Rc::new);
+        let Some(slot) = slots.try_take(service, clock::now()) else { return false };
+        record.admitted.fixed_slot = Some(Rc::new(slot));
     }
-    record.admitted.fixed_slot.is_some()
+    hand_over(record, outgoing);
+    true
 }
 
 /// Lets the connection to the application keep the slot, and watches whether the client stalls.
 #[inline]
-pub(crate) fn hand_over(record: &RequestRecord, outgoing: &mut UpstreamRequest) {
+fn hand_over(record: &RequestRecord, outgoing: &mut UpstreamRequest) {
     outgoing.slot.clone_from(&record.admitted.fixed_slot);
     record.downstream.worker.sweeper.holders.add(Holder {
         slot: outgoing.slot.as_ref().map(Rc::downgrade).unwrap_or_default(),
@@ -114,6 +121,7 @@ pub(crate) fn hand_over(record: &RequestRecord, outgoing: &mut UpstreamRequest) 
 #[inline]
 pub(crate) fn note_result(application: &Cluster, result: &AttemptResult, downstream: &Downstream) {
     let outcome = match result {
+        _ if downstream.side == Direction::Outbound => None,
         Ok(upstream) => upstream.outcome,
         Err(error) => error.outcome().filter(|_| error.failure == Failure::NoResponseByte),
     };
@@ -131,14 +139,15 @@ pub(crate) fn note_result(application: &Cluster, result: &AttemptResult, downstr
 /// # Errors
 /// If the queue rejects the request, or its time is up.
 pub(crate) async fn wait(
-    (cluster, slots): (&Cluster, &Arc<Slots>),
-    priority: Priority,
+    cluster: &Cluster,
+    outgoing: &mut UpstreamRequest,
     deadline: &mut Deadline,
     record: &mut RequestRecord,
 ) -> Result<(), ProxyError> {
+    let Some(slots) = cluster.live.slots() else { return Ok(()) };
     let caller = caller_id(record.downstream.caller.as_deref(), record.client.ip);
     // A machine whose probes fail is restarted.
-    let priority = if record.downstream.only_probes { Priority::Critical } else { priority };
+    let priority = if record.downstream.only_probes { Priority::Critical } else { outgoing.priority };
     let rules = record.downstream.worker.snapshot.peek().access_fingerprint();
     let slot = waiting::wait(cluster, deadline, record, slots.wait(caller, priority)).await?;
     if let Some(permit) = &record.permit
@@ -147,5 +156,6 @@ pub(crate) async fn wait(
         permit.expire();
     }
     record.admitted.fixed_slot = Some(Rc::new(slot.map_err(ProxyError::queue_refused)?));
+    hand_over(record, outgoing);
     Ok(())
 }

@@ -97,14 +97,10 @@ pub(crate) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
     // After the copies were made: these fields may be secrets for this service.
     let mut side = canary::Side::enter(forward, chosen, sticky, &mut outgoing.head.headers);
     let mut deadline = build_deadline(calls.timeout, &outgoing, &record);
-    if let Some(slots) = cluster.live.slots() {
-        if !slots::try_take(slots, &mut record)
-            && let Err(error) =
-                boxed(|| slots::wait((cluster, slots), outgoing.priority, &mut deadline, &mut record)).await
-        {
-            return failure_response(&calls.retry, &error, None, record);
-        }
-        slots::hand_over(&record, &mut outgoing);
+    if !slots::try_take(cluster, &mut record, &mut outgoing)
+        && let Err(error) = boxed(|| slots::wait(cluster, &mut outgoing, &mut deadline, &mut record)).await
+    {
+        return failure_response(&calls.retry, &error, None, record);
     }
     cluster.live.budget().deposit(record.started);
     let selection = canary::select(destination, sticky.or(key), session_id, &mut record);
@@ -135,9 +131,7 @@ pub(crate) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
     }
     let Some(result) = result else { return reply::error_response(&Reason::denied("intentions"), record) };
     outgoing.body.go_ahead();
-    if downstream.side == Direction::Inbound {
-        slots::note_result(cluster, &result, &downstream);
-    }
+    slots::note_result(cluster, &result, &downstream);
     copies.into_iter().for_each(mirror::MirrorRequest::send);
     let cookie = session.and_then(|session| session.cookie(home.map(|home| home.session), &retries, &result));
     match result {

@@ -19,6 +19,8 @@ text_enum! {
         Affinity = "affinity",
         /// Load balancing.
         Balanced = "balanced",
+        /// To find out whether its open requests block it.
+        Test = "test",
         /// Load balancing among endpoints that were already tried, because the others are not available.
         Again = "tried_again",
         /// Although it is not available, because there is no other.

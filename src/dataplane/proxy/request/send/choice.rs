@@ -32,9 +32,16 @@ impl RetryLoop<'_> {
         if let Some(index) = self.preferred.filter(|_| is_first_choice) {
             return Some((force(index), Choice::Affinity));
         }
-        if let Some(chosen) =
-            self.choose_trusted(tried, outgoing, now).or_else(|| self.choose_available(tried, now))
-        {
+        let chosen = if tried.is_empty() && self.is_testable(outgoing) && self.is_usual() {
+            self.cluster.live.note_testable_request(now);
+            if let Some(chosen) = self.choose_for_test(history, now) {
+                return Some((chosen, Choice::Test));
+            }
+            None
+        } else {
+            self.choose_trusted(tried, now)
+        };
+        if let Some(chosen) = chosen.or_else(|| self.choose_available(tried, now)) {
             return Some((chosen, Choice::Balanced));
         }
         let repeat =
@@ -47,20 +54,19 @@ impl RetryLoop<'_> {
         any.map(|chosen| (chosen, Choice::LastResort))
     }
 
-    /// Passes over endpoints in doubt, unless this attempt can test them at no risk. If no other request can, it takes
+    #[inline]
+    fn choose_for_test(&self, history: &AttemptHistory, now: Mono) -> Option<(usize, Admission)> {
+        let may_test = Length::of(self.job) == Length::Brief && self.may_ask(history);
+        may_test.then(|| {
+            self.cluster.admit_test(self.selection, now, &mut self.downstream.worker.rng.borrow_mut())
+        })?
+    }
+
+    /// Passes over endpoints in doubt, for an attempt that cannot test them at no risk. If no other request can, it takes
     /// the risk, but only after the endpoint's rest.
     #[inline]
-    fn choose_trusted(
-        &self,
-        tried: &[usize],
-        outgoing: &UpstreamRequest,
-        now: Mono,
-    ) -> Option<(usize, Admission)> {
+    fn choose_trusted(&self, tried: &[usize], now: Mono) -> Option<(usize, Admission)> {
         let live = &self.cluster.live;
-        if tried.is_empty() && self.is_testable(outgoing) && self.is_usual() {
-            live.note_testable_request(now);
-            return None;
-        }
         if self.cluster.endpoints.len() < 2 || self.key.is_some() {
             return None;
         }

@@ -201,7 +201,9 @@ impl RetryLoop<'_> {
             let hedge =
                 self.policy.hedge.filter(|_| history.attempts == 0 && self.can_hedge(in_progress.outgoing));
             let mut trial = match (history.attempts, hedge) {
-                (0, None) => self.begin_trial(index, in_progress.outgoing, in_progress.deadline, now),
+                (0, None) => {
+                    self.begin_trial((index, choice), in_progress.outgoing, in_progress.deadline, now)
+                }
                 _ => Trial::default(),
             };
             in_progress.outgoing.condition = self.condition((endpoint, choice), &trial, history, now);

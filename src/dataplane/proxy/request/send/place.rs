@@ -118,7 +118,7 @@ impl RetryLoop<'_> {
     }
 
     #[inline]
-    fn may_ask(&self, history: &AttemptHistory) -> bool {
+    pub(super) fn may_ask(&self, history: &AttemptHistory) -> bool {
         history.placement.is_none() && matches!(self.cluster.params.balance, BalanceParams::PeakEwma)
     }
 

@@ -6,6 +6,7 @@ use std::{
     future::{Future, poll_fn},
     pin::Pin,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -15,6 +16,7 @@ use tokio::time::Sleep;
 use super::RetryLoop;
 use crate::{
     message::{body::RequestBody, deadline::Deadline, incoming::Incoming},
+    request::record::Choice,
     upstream::{
         attempt::{UpstreamRequest, UpstreamResponse},
         pool::EndpointPool,
@@ -32,6 +34,8 @@ use outrigger_types::Mono;
 
 /// At most this much of a response is held back.
 const MAX_HELD: usize = 64 * 1024;
+/// How long a brief request waits at an endpoint whose worker may be busy with a long one.
+const TEST_PATIENCE: Duration = Duration::from_millis(300);
 
 /// What may end an attempt early, so that its request goes to another endpoint.
 #[derive(Default)]
@@ -69,7 +73,7 @@ impl RetryLoop<'_> {
     #[inline]
     pub(super) fn begin_trial(
         &self,
-        index: usize,
+        (index, choice): (usize, Choice),
         outgoing: &UpstreamRequest,
         deadline: &Deadline,
         now: Mono,
@@ -79,7 +83,8 @@ impl RetryLoop<'_> {
             self.may_move(outgoing) && size.is_some_and(|size| size <= self.policy.max_body as u64);
         let mut trial = Trial { is_repeatable, ..Trial::default() };
         let endpoint = &self.cluster.endpoints[index];
-        let caution = endpoint.live.track_record().caution(now);
+        let caution =
+            if choice == Choice::Test { Caution::Whole } else { endpoint.live.track_record().caution(now) };
         if caution == Caution::None || !self.is_testable(outgoing) {
             return trial;
         }
@@ -89,7 +94,8 @@ impl RetryLoop<'_> {
         }
         trial.checks_status = true;
         if caution == Caution::Whole {
-            let patience = deadline.remaining(now).map_or(PROMPT, |remaining| PROMPT.min(remaining / 2));
+            let most = if choice == Choice::Test { TEST_PATIENCE } else { PROMPT };
+            let patience = deadline.remaining(now).map_or(most, |remaining| most.min(remaining / 2));
             trial.patience = Some(Box::pin(tokio::time::sleep(patience)));
         }
         trial

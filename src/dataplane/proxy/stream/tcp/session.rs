@@ -325,7 +325,14 @@ async fn take_slot(
             }
         }
     };
-    Ok(Some((pool::make_room(cluster).await, slot)))
+    let room = pool::make_room(cluster).await;
+    let rules = &worker.snapshot.peek().inbound.authz;
+    if generation != worker.policy_changes.generation.get()
+        && !worker.authz.may_connect(rules, caller.map(|caller| &caller.id))
+    {
+        return Err(failure(TcpResult::Denied));
+    }
+    Ok(Some((room, slot)))
 }
 
 /// Returns how a connection has ended whose relay has returned `copied`.

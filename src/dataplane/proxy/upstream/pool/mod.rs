@@ -200,9 +200,7 @@ impl Pools {
         }
         let quotas = match cluster.params.limits.max_connections {
             // The local application may get a limit later.
-            quota::UNLIMITED if id.2.is_some() || !cluster.live.is_application() => {
-                Arc::clone(&self.unlimited)
-            }
+            quota::UNLIMITED if !cluster.live.is_application() => Arc::clone(&self.unlimited),
             _ => self.quotas.for_endpoint(id),
         };
         let protocols = self.quotas.protocols(id);
