@@ -13,7 +13,7 @@ use socket2::SockRef;
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
 
 use super::{
-    Stream, descriptors, keepalive,
+    Stream, descriptors, has_peer_closed, keepalive,
     local_ip::{is_local_ip, routable_address},
     sock_diag,
 };
@@ -29,6 +29,9 @@ const PORT_STRIDE: usize = 2741;
 /// have this one, and none gives it the special meaning that `127.0.0.1` may have.
 const OVERFLOW_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 6));
 const OVERFLOW_PORTS: RangeInclusive<u16> = 32768..=60999;
+/// The next tick of the timer.
+const BACKLOG_POLL_INTERVAL: Duration = Duration::from_micros(1);
+const MAX_BACKLOG_WAIT: Duration = Duration::from_secs(1);
 
 /// The connection failed. No socket stays open, and nothing was sent.
 #[derive(Debug, thiserror::Error)]
@@ -39,6 +42,28 @@ pub enum DialError {
     /// No response within the limit.
     #[error("connection timed out after {}", short_duration(*.0))]
     TimedOut(Duration),
+}
+
+/// Waits until a program of this machine has accepted the new connection `socket`, for a second at most. Returns at once if the
+/// kernel cannot tell. Cancel-safe.
+///
+/// # Errors
+/// If the listener has closed instead, which resets the connections in its backlog.
+pub async fn until_accepted(socket: &TcpStream) -> Result<(), DialError> {
+    if let (Ok(kernel), Ok(far), Ok(near)) =
+        (sock_diag::SockDiag::new(), socket.peer_addr(), socket.local_addr())
+    {
+        let accepted = async {
+            while kernel.is_in_backlog(far, near) {
+                tokio::time::sleep(BACKLOG_POLL_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(MAX_BACKLOG_WAIT, accepted).await;
+    }
+    if has_peer_closed(socket) {
+        return Err(DialError::Refused(io::ErrorKind::ConnectionRefused.into()));
+    }
+    Ok(())
 }
 
 /// Connects to `address`. TCP connections get TCP_NODELAY (heads are small and latency counts) and keep-alive probes.
@@ -274,7 +299,7 @@ fn configure_stream(stream: TcpStream) -> io::Result<Stream> {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_testkit::{LIMIT, Need, free_address, has};
+    use outrigger_testkit::{LIMIT, Need, free_address, has, has_if};
     use tokio::net::TcpListener;
 
     use super::*;
@@ -283,6 +308,20 @@ mod tests {
         let listener = TcpListener::bind(address).await.unwrap();
         let address = EndpointAddress::Tcp(listener.local_addr().unwrap());
         (listener, address)
+    }
+
+    #[tokio::test]
+    async fn a_connection_counts_as_refused_if_its_listener_closes_without_accepting_it() {
+        if has_if(Need::SockDiag, sock_diag::SockDiag::is_available().then_some(())).is_none() {
+            return;
+        }
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let connect = || TcpStream::connect(listener.local_addr().unwrap());
+        let served = connect().await.unwrap();
+        let (waited, _accepted) = tokio::join!(biased; until_accepted(&served), listener.accept());
+        let left = connect().await.unwrap();
+        let (refused, ()) = tokio::join!(biased; until_accepted(&left), async move { drop(listener) });
+        assert!(waited.is_ok() && matches!(refused, Err(DialError::Refused(_))), "{waited:?} {refused:?}");
     }
 
     #[tokio::test]

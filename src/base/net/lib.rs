@@ -32,6 +32,7 @@ pub use arrival::Arrival;
 pub use batch::{AfterEnd, BatchedTcp, send_batches};
 pub use dial::{
     DialError, dial, dial_as_remote, dial_from, dial_from_ports, dial_happy_eyeballs, dial_own_address,
+    until_accepted,
 };
 pub use kept::KeptSockets;
 pub use knock::knock;

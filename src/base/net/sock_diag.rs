@@ -120,6 +120,13 @@ impl SockDiag {
         (owner.inode != 0 && response[STATE_OFFSET] == ESTABLISHED).then_some(owner)
     }
 
+    /// Whether the end `source` of a connection to `destination` is on this machine, and waits in the backlog of its listener.
+    pub(super) fn is_in_backlog(&self, source: SocketAddr, destination: SocketAddr) -> bool {
+        let mut response = [0; 512];
+        let length = self.query(source, destination, &mut response).unwrap_or(0);
+        parse_number(&response[..length], INODE_OFFSET) == Some(0) && response[STATE_OFFSET] == ESTABLISHED
+    }
+
     /// Whether the end `source` of a connection to `destination`, or a listener for it, is on this machine. `None` if the
     /// kernel does not respond.
     pub fn has_socket(&self, source: SocketAddr, destination: SocketAddr) -> Option<bool> {

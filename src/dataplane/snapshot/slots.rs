@@ -170,6 +170,12 @@ impl Slots {
 }
 
 impl Slot {
+    /// Whether its request had to wait for it.
+    #[inline]
+    pub fn has_waited(&self) -> bool {
+        !self.job.waited.is_zero()
+    }
+
     /// Records that the application works on for a client that has left.
     pub fn note_abandoned(&self, now: Mono) {
         self.abandoned_at.store(now.as_nanos(), Relaxed);

@@ -120,7 +120,9 @@ fn limit(slots: usize) -> Value {
 
 /// The configuration of a caller with these settings for `api`.
 fn calling(settings: Value) -> Value {
-    json!({ "services": { "api": settings } })
+    let mut config = json!({});
+    config["services"]["api"] = settings;
+    config
 }
 
 /// Waits until the gauge `name` of `members` adds up to exactly `sum`.

@@ -43,6 +43,7 @@ async fn the_other_side_takes_the_requests_of_one_that_is_unreachable_or_unhealt
     for (address, keys) in [
         (free_address().to_string(), json!({})),
         (free_address().to_string(), json!({ "retry": { "attempts": 0 } })),
+        (free_address().to_string(), json!({ "wait_for_instance": "10m" })),
         (sick.endpoint(), json!({ "health_check": { "path": "/healthz" } })),
     ] {
         let b = App::with_body("b").await;

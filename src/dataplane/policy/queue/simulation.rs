@@ -47,6 +47,7 @@ struct Request {
     caller: usize,
     arrived: f64,
     work: f64,
+    patience: f64,
     phase: Phase,
     runs: u32,
     messages: u32,
@@ -71,14 +72,14 @@ struct Link {
     due: [f64; 2],
 }
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 enum ToInstance {
     Request(usize, Condition),
     Cancel(usize),
     Question(Question),
 }
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 enum ToCaller {
     Response(usize),
     Declined(usize, Declined),
@@ -178,10 +179,17 @@ impl World {
 
     fn add_request(&mut self, caller: usize, arrived: f64, work: f64) {
         self.schedule(arrived, Event::Arrive(self.requests.len()));
-        let (phase, questions) = (Phase::New, BTreeMap::new());
-        let request =
-            Request { caller, arrived, work, phase, runs: 0, messages: 0, waiting_since: None, questions };
-        self.requests.push(request);
+        self.requests.push(Request {
+            caller,
+            arrived,
+            work,
+            patience: self.setting.patience,
+            phase: Phase::New,
+            runs: 0,
+            messages: 0,
+            waiting_since: None,
+            questions: BTreeMap::new(),
+        });
     }
 
     /// Adds requests at random times, for this share of what the instances can do.
@@ -292,8 +300,8 @@ impl World {
     }
 
     fn arrive(&mut self, id: usize) {
-        if self.setting.patience.is_finite() {
-            self.schedule(self.now + self.setting.patience, Event::GiveUp(id));
+        if self.requests[id].patience.is_finite() {
+            self.schedule(self.now + self.requests[id].patience, Event::GiveUp(id));
         }
         let (now, drawn) = (mono(self.now), self.pick(id));
         let asking = &self.callers[self.requests[id].caller].asking;
@@ -342,6 +350,8 @@ impl World {
         if self.now < self.loops_until {
             let work = self.exponential(self.setting.job);
             self.add_request(self.requests[id].caller, self.now, work);
+            let next = self.requests.len() - 1;
+            self.requests[next].patience = self.requests[id].patience;
         }
     }
 
@@ -420,7 +430,7 @@ impl World {
         let request = &mut self.requests[id];
         match (&mut request.phase, answer) {
             (Phase::Offering(_), Answer::Grant(ticket)) => {
-                self.send(id, instance, Condition::Granted(ticket))
+                self.send(id, instance, Condition::Granted(ticket));
             }
             (Phase::Offering(offers), Answer::Refuse(refusal)) => {
                 match offers.on_refusal(instance as u64, refusal) {

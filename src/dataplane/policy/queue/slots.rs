@@ -171,10 +171,12 @@ impl<W: Clone> SlotQueue<W> {
             self.granted.remove(&ticket);
             return self.grant(now);
         };
-        // A client that leaves sooner would also have left without a queue.
+        let service = entry.waiter.caller.service;
+        let longest = self.oldest(service).map_or(Duration::ZERO, |(since, _)| age(since, now));
+        // A client that leaves sooner would also have left without a queue, or is less patient than the others.
         if leaving == Leaving::GaveUp
-            && entry.waited(now) >= self.work.job
-            && let Some(service) = self.services.get_mut(&entry.waiter.caller.service)
+            && entry.waited(now) >= self.work.job.max(longest * 3 / 4)
+            && let Some(service) = self.services.get_mut(&service)
         {
             service.on_left(entry.waited(now), self.work.last_round());
         }

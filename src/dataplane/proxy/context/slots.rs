@@ -13,8 +13,10 @@ use outrigger_policy::queue::CallerId;
 use outrigger_snapshot::Slot;
 use outrigger_types::Mono;
 
-/// How long a client may neither send its body nor read its response. Longer than the pause after a few lost packets.
-const MAX_STALL: Duration = Duration::from_secs(10);
+/// How long a client may send nothing of its body. Longer than the pause after a few lost packets.
+const MAX_UPLOAD_STALL: Duration = Duration::from_secs(10);
+/// How long its response may be blocked. The buffers on the way hide a slow reader until it has taken about 2 MB.
+const MAX_DOWNLOAD_STALL: Duration = Duration::from_secs(60);
 
 /// Returns what stands for the service of a client.
 #[inline]
@@ -57,9 +59,7 @@ impl Holders {
     /// Aborts the requests whose clients have stalled, if others wait.
     pub(super) fn sweep(&self, do_others_wait: bool, now: Mono) {
         self.0.borrow_mut().retain(|holder| {
-            let is_aborted = holder.slot.strong_count() > 0
-                && do_others_wait
-                && holder.stalled_since().is_some_and(|since| now.since(since) > MAX_STALL);
+            let is_aborted = holder.slot.strong_count() > 0 && do_others_wait && holder.has_stalled(now);
             match &holder.stream {
                 _ if !is_aborted => {}
                 Some(stream) => stream.flow().give_up(),
@@ -71,11 +71,14 @@ impl Holders {
 }
 
 impl Holder {
-    fn stalled_since(&self) -> Option<Mono> {
+    fn has_stalled(&self, now: Mono) -> bool {
         let writing = match &self.stream {
             Some(stream) => stream.flow().blocked_since(),
             None => self.connection.write_blocked_since(),
         };
-        writing.or_else(|| self.upload.as_ref()?.starved_since())
+        match (writing, self.upload.as_ref().and_then(|upload| upload.starved_since())) {
+            (Some(since), _) => now.since(since) > MAX_DOWNLOAD_STALL,
+            (None, since) => since.is_some_and(|since| now.since(since) > MAX_UPLOAD_STALL),
+        }
     }
 }

@@ -126,10 +126,7 @@ pub(crate) async fn serve(
         (Some(Alpn::Stream | Alpn::Check), _) => {
             return Box::pin(confirmed::serve(&worker, client, origin, called)).await;
         }
-        (Some(Alpn::Queue), _) => {
-            let Some(caller) = client.caller else { return };
-            return Box::pin(queue::serve(&worker, client.stream, caller, peer)).await;
-        }
+        (Some(Alpn::Queue), _) => return Box::pin(queue::serve(&worker, client, peer)).await,
         (Some(Alpn::Bytes), _) if is_opaque || detects_protocol => is_opaque = true,
         (Some(Alpn::Bytes), _) => {
             // An HTTP application must not be reachable without the checks for HTTP requests.

@@ -6,11 +6,11 @@ use std::{future::poll_fn, net::SocketAddr, pin::pin, rc::Rc, sync::Arc, time::D
 use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 
+use super::tls::Identified;
 use crate::{
     context::{Worker, security::Caller, slots::caller_id, sweeper::ConnectionPermission},
     upstream::link::wire::Wire,
 };
-use outrigger_net::Stream;
 use outrigger_policy::{
     authz::{Action, EnforcementMode},
     queue::{
@@ -29,7 +29,8 @@ const MAX_OFFERS: usize = 100_000;
 
 /// Serves a link until it closes, which ends its offers. It closes when this sidecar drains, and when a grant is not used: the
 /// caller may have stopped, and each of its offers would then hold a slot in turn.
-pub(super) async fn serve(worker: &Worker, stream: Stream, caller: Rc<Caller>, peer: SocketAddr) {
+pub(super) async fn serve(worker: &Worker, client: Identified, peer: SocketAddr) {
+    let Identified { stream, caller: Some(caller), .. } = client else { return };
     let abort = Rc::<Notify>::default();
     worker.sweeper.watch_opaque(&abort, ConnectionPermission::new(Some(Rc::clone(&caller)), peer.ip()));
     let (id, mailbox) = (caller_id(Some(&caller), peer.ip()), Arc::<Mailbox>::default());

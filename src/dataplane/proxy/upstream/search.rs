@@ -132,7 +132,7 @@ impl Search<'_> {
                     Next::Send if was_in_vain => break 'waiting Ok(None),
                     // All links close if this process has stood still. New ones will work.
                     Next::Send => {
-                        (until, is_in_vain) = (clock::now().after(Offers::interval(Duration::ZERO)), true)
+                        (until, is_in_vain) = (clock::now().after(Offers::interval(Duration::ZERO)), true);
                     }
                 }
             }

@@ -2,6 +2,7 @@
 //!
 //! The path says what a request does. `/hold…` waits for its release, also after its client has left, and `/stream…` does so
 //! after the head of its response. `/work…` takes a moment, `/fail…` gets a 503, and `/forge…` one that looks like a decline.
+//! `/hold/closing` never answers, and closes at a FIN although it works on.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -172,6 +173,10 @@ impl Jobs {
                 connection.send(upgrade_response(&request, "")).await;
                 self.run(job).await;
                 return connection.until_closed().await;
+            }
+            if request.target() == "/hold/closing" {
+                tokio::join!(self.run(job), async move { connection.until_closed().await });
+                return;
             }
             self.answer_http1(job, &request, &mut connection).await;
         }

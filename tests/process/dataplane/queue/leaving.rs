@@ -1,5 +1,7 @@
 //! Clients and callers that leave or stall: what waits never starts, and what runs keeps its slot.
 
+use std::time::Duration;
+
 use serde_json::json;
 
 use super::{Form, Service, TAKEN, WAITING, begin, limit, post, request, status, until_sum};
@@ -24,6 +26,23 @@ async fn a_slot_stays_taken_after_its_client_has_left_until_the_application_is_d
         assert_eq!(service.jobs.most()[0], 1, "{protocol}");
         service.until_idle().await;
     }
+}
+
+#[tokio::test]
+#[ignore = "full level: waits for four jobs of a second"]
+async fn an_application_that_closes_at_a_fin_and_works_on_gets_no_more_than_its_limit() {
+    let service = Service::start(1, limit(1)).await;
+    let (usual, address) = (service.occupy(0, "/hold").await, service.instances[0].inbound());
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    service.jobs.release("/hold");
+    assert_eq!(status(usual).await, 200);
+    let client = begin(address, request("/hold/closing", "", b"")).await;
+    service.jobs.until_started("/hold/closing").await;
+    client.reset();
+    let next = post(address, "/next");
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    service.jobs.release("/hold/closing");
+    assert_eq!((status(next).await, service.jobs.most()[0]), (200, 1));
 }
 
 #[tokio::test]

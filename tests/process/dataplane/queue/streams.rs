@@ -130,3 +130,22 @@ async fn a_connection_waits_for_the_first_instance_of_a_service() {
     web.change(calling(json!({ "endpoints": service.endpoints() }))).await;
     assert_eq!(client.rest().await, b"done");
 }
+
+#[tokio::test]
+#[ignore = "full level: on a busy machine, a refusal may come too late"]
+async fn connections_wait_for_an_application_that_has_just_stopped() {
+    let mut service = Service::start(1, tcp_limit(1)).await;
+    let (mut web, listener) = tcp_caller(&service, json!({ "wait_for_instance": "1m" })).await;
+    service.apps.clear();
+    let mut clients = Vec::new();
+    for _ in 0..12 {
+        clients.push(begin(listener, "/job").await);
+    }
+    until_sum(WAITING, &[&web], 12).await;
+    service.add_instance().await;
+    web.change(calling(json!({ "endpoints": service.endpoints() }))).await;
+    let served = clients.into_iter().map(|mut client| tokio::spawn(async move { client.rest().await }));
+    for client in served.collect::<Vec<_>>() {
+        assert_eq!(client.await.expect("a client"), b"done");
+    }
+}

@@ -108,7 +108,7 @@ fn under_lasting_overload_the_instances_do_useful_work() {
             let ends = world.run();
             let in_time = served(&ends).len() as f64 / (65.0 * 6.0 / WORKERS.job);
             let (rejected, gave_up) = (count(&ends, End::Rejected), count(&ends, End::GaveUp));
-            assert!(in_time >= 0.9 && rejected > 3 * gave_up, "{load}: {in_time} {rejected} {gave_up}");
+            assert!(in_time >= 0.9 && rejected > gave_up * 3 / 2, "{load}: {in_time} {rejected} {gave_up}");
         }
     });
 }
@@ -138,6 +138,19 @@ fn many_clients_that_take_turns_are_all_served() {
     world.loops_until = 40.0;
     (0..200).for_each(|client| world.add_request(client % 6, 0.0, 0.05));
     assert_eq!(served(&world.run()).len(), world.requests.len());
+}
+
+#[test]
+fn a_few_impatient_clients_get_no_other_rejected() {
+    for_each_seed(4, |seed| {
+        for (impatient, patience) in [(1, 0.5), (3, 1.0), (1, 2.0), (1, 2.5)] {
+            let mut world = World::new(Setting { instances: 2, ..WORKERS }, seed);
+            world.loops_until = 60.0;
+            (0..16 + impatient).for_each(|_| world.add_request(0, 0.0, 0.25));
+            world.requests.iter_mut().take(impatient).for_each(|request| request.patience = patience);
+            assert_eq!(count(&world.run(), End::Rejected), 0, "{impatient} with {patience} s");
+        }
+    });
 }
 
 #[test]

@@ -142,7 +142,7 @@ impl World {
             match verdict {
                 _ if !self.instances[at].tickets.contains_key(&(caller, id)) => {}
                 Verdict::Granted(ticket) => {
-                    self.reply(at, caller, ToCaller::Answer(id, Answer::Grant(ticket)))
+                    self.reply(at, caller, ToCaller::Answer(id, Answer::Grant(ticket)));
                 }
                 Verdict::Refused(why) => self.reply(at, caller, ToCaller::Answer(id, Answer::Refuse(why))),
                 Verdict::Expired => self.close_link(at, caller),

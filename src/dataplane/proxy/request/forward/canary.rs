@@ -159,22 +159,8 @@ pub(crate) fn select(
     versions.selection(serving)
 }
 
-/// Whether nothing has processed the request at `side`, and another version or destination may take it.
-#[inline]
-pub(crate) fn may_fall_back(
-    retries: &RetryLoop<'_>,
-    (forward, side): (&Forward, &Side),
-    result: Option<&AttemptResult>,
-    in_progress: &RequestInProgress<'_>,
-) -> bool {
-    let has_others = forward.failover
-        || forward.destinations[side.index].fallback.is_some()
-        || in_progress.record.canary.is_some();
-    has_others && may_go_elsewhere(retries, result, in_progress)
-}
-
-/// Tries the other versions of the service of `side`, and then its [`substitutes`], until one processes the request. Returns
-/// `None` if the request was denied in the meantime because the rules changed.
+/// Tries the other versions of the service of `side`, and then its [`substitutes`], until one processes the request. Only then it
+/// waits for a first instance. Returns `None` if the request was denied in the meantime because the rules changed.
 pub(crate) async fn fall_back<'a>(
     retries: &mut RetryLoop<'a>,
     (route, forward, side): (&Arc<Route>, &'a Forward, &mut Side),
@@ -194,7 +180,12 @@ pub(crate) async fn fall_back<'a>(
         let roll = side.key.unwrap_or_else(|| retries.downstream.worker.rng.borrow_mut().u64(..));
         let (index, permit) = loop {
             let Some(index) = by_weight(&substitutes(forward, side.index, &tried, clock::now()), roll) else {
-                return result;
+                if retries.cluster.params.wait_for_instance.is_zero() {
+                    return result;
+                }
+                drop(result);
+                retries.has_fallback = false;
+                return retries.run_while_allowed(in_progress).await;
             };
             match forward.destinations[index].cluster.try_begin_request() {
                 Some(permit) => break (index, permit),
@@ -267,7 +258,7 @@ fn untried_version(cluster: &Cluster, versions: &Versions, tried: &[Version]) ->
 }
 
 /// Whether no application has processed the request, and it can be sent again.
-fn may_go_elsewhere(
+pub(crate) fn may_go_elsewhere(
     retries: &RetryLoop<'_>,
     result: Option<&AttemptResult>,
     in_progress: &RequestInProgress<'_>,

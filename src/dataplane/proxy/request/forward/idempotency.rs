@@ -3,7 +3,11 @@
 
 mod problem;
 
-use std::{pin::Pin, sync::Arc, time::Duration};
+use std::{
+    pin::{Pin, pin},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header, request::Parts};
@@ -45,6 +49,8 @@ const NEVER_REPLAYED: [&str; 4] =
 const MAX_BODY: usize = 1024 * 1024;
 /// Timeout for the next bytes of a body.
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a request keeps a slot of the application while its key is looked up.
+const SLOT_HOLD: Duration = Duration::from_millis(250);
 
 /// Returns the settings of a route to a service if they apply to this request. They do not apply to methods that can be
 /// repeated anyway, nor to requests whose response cannot be stored (upgrades, gRPC).
@@ -133,12 +139,20 @@ fn describe(
 /// Runs the request if no other one with the same key did, and stores the result.
 async fn run_once(
     route: &Arc<Route>,
-    request: Box<ClientRequest>,
+    mut request: Box<ClientRequest>,
     keyed_request: IdempotentRequest,
 ) -> Response<ResponseBody> {
     let claims = request.record.downstream.worker.claims.clone();
     let IdempotencyParams { max_response, without_store, .. } = keyed_request.params;
-    match claims.decide(keyed_request).await {
+    let mut deciding = pin!(claims.decide(keyed_request));
+    let decision = if let Ok(decision) = tokio::time::timeout(SLOT_HOLD, &mut deciding).await {
+        decision
+    } else {
+        // It probably waits for the request that it repeats. If it runs after all, it waits for another slot.
+        request.record.admitted.fixed_slot = None;
+        deciding.await
+    };
+    match decision {
         Decision::Run(claim) => {
             let (response, outcome) =
                 buffer_response(forward::forward(route, request).await, max_response).await;

@@ -119,12 +119,13 @@ pub(crate) async fn forward(route: &Arc<Route>, mut request: Box<ClientRequest>)
         has_key,
         runs_once: has_key && route.traffic.idempotency.is_some(),
         is_downstream_retry,
+        has_fallback: forward.failover || destination.fallback.is_some() || record.canary.is_some(),
     };
     let home = retries.preferred.map(|index| &*cluster.endpoints[index]);
     let mut in_progress =
         RequestInProgress { outgoing: &mut outgoing, deadline: &mut deadline, record: &mut record };
     let mut result = retries.run_while_allowed(&mut in_progress).await;
-    if canary::may_fall_back(&retries, (forward, &side), result.as_ref(), &in_progress) {
+    if retries.has_fallback && canary::may_go_elsewhere(&retries, result.as_ref(), &in_progress) {
         // Boxed, so that the future of every request does not include its size.
         let place = (route, forward, &mut side);
         result = boxed(|| canary::fall_back(&mut retries, place, &mut in_progress, result)).await;

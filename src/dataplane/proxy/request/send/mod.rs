@@ -78,6 +78,8 @@ pub(crate) struct RetryLoop<'a> {
     pub(crate) runs_once: bool,
     /// Whether the previous hop is retrying this request already: only one hop retries.
     pub(crate) is_downstream_retry: bool,
+    /// Whether another version or destination is tried before the request waits for a first instance.
+    pub(crate) has_fallback: bool,
 }
 
 /// A request in progress.
@@ -348,7 +350,9 @@ impl RetryLoop<'_> {
         let limit = defaults.connect_timeout;
         let connect_timeout =
             if self.has_untried(history, 1) { ConnectionOptions::shortened(limit) } else { limit };
-        ConnectionOptions { max_idle, connect_timeout, ..defaults }
+        // An application that stops gracefully ends its last job, which frees the slot, and closes its listener a moment later.
+        let awaits_accept = outgoing.slot.as_ref().is_some_and(|slot| slot.has_waited());
+        ConnectionOptions { max_idle, connect_timeout, awaits_accept, ..defaults }
     }
 
     /// Makes one attempt and tells its endpoint how far it got. The body of the response settles a success.

@@ -1,6 +1,6 @@
 //! A request that an instance has declined, or may decline: its condition, and the search for another place (ADR 0085, 0086).
 
-use std::{cell::Cell, sync::Arc};
+use std::{cell::Cell, sync::Arc, time::Duration};
 
 use http_body::Body as _;
 
@@ -106,7 +106,7 @@ impl RetryLoop<'_> {
     /// Whether a request that began at `started` has to wait for an instance.
     #[inline]
     pub(super) fn lacks_instance(&self, started: Mono, now: Mono) -> bool {
-        let patience = self.cluster.params.wait_for_instance;
+        let patience = self.patience_for_instance();
         !patience.is_zero() && now.since(started) < patience && !has_instance(self.cluster, self.selection)
     }
 
@@ -114,7 +114,12 @@ impl RetryLoop<'_> {
     pub(super) fn may_await_instance(&self, failure: Failure, in_progress: &RequestInProgress<'_>) -> bool {
         failure.is_unsent()
             && in_progress.outgoing.body.is_replayable()
-            && clock::now().since(in_progress.record.started) < self.cluster.params.wait_for_instance
+            && clock::now().since(in_progress.record.started) < self.patience_for_instance()
+    }
+
+    #[inline]
+    fn patience_for_instance(&self) -> Duration {
+        if self.has_fallback { Duration::ZERO } else { self.cluster.params.wait_for_instance }
     }
 
     #[inline]

@@ -311,7 +311,7 @@ async fn take_slot(
     let Some(slots) = cluster.live.slots() else { return Ok(None) };
     let (caller, address) = (arrival.caller, arrival.origin.source.ip());
     let failure = |result| ConnectFailure { result, reason: "" };
-    let slot = match slots::try_take(slots, caller, address) {
+    let slot = match slots::try_take(slots, caller, address).await {
         Some(slot) => slot,
         None => {
             if let Some(forwarded) = arrival.forwarded.take() {

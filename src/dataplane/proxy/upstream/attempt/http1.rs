@@ -21,6 +21,7 @@ use crate::{
     },
     upstream::pool::{EndpointPool, H1Lease},
 };
+use outrigger_policy::usual::RequestKind;
 use outrigger_rt::clock;
 use outrigger_snapshot::Cluster;
 use outrigger_types::Mono;
@@ -67,7 +68,8 @@ impl Exchange {
         let own_fields =
             headers::connection_fields(outgoing.host(cluster), upgrade, outgoing.wants_trailers, is_chunked);
         if let Some(slot) = &outgoing.slot {
-            lease.occupy(Rc::clone(slot), deadline.idle_timeout());
+            let job = cluster.live.job_time(RequestKind::CONNECTION).unwrap_or_default();
+            lease.occupy(Rc::clone(slot), (deadline.idle_timeout(), job), outgoing.body.upload());
         }
         lease.begin_request(&outgoing.head.method).begin(&outgoing.head, &own_fields, body);
         if outgoing.condition.is_some() {

@@ -25,7 +25,7 @@ use super::{
 use crate::{
     message::{
         abandoned::Occupied,
-        body::RequestBody,
+        body::{RequestBody, Upload},
         error::{ProxyError, Reuse},
         framing::{ConnState, EndpointIo, SwitchedIo},
         http1::{Client, Settings},
@@ -353,9 +353,14 @@ impl H1Lease {
     }
 
     /// Keeps `slot` taken for as long as the application may be working on the request, or is silent for at most `patience`.
-    pub(crate) fn occupy(&mut self, slot: Rc<outrigger_snapshot::Slot>, patience: Duration) {
+    pub(crate) fn occupy(
+        &mut self,
+        slot: Rc<outrigger_snapshot::Slot>,
+        (patience, job): (Duration, Duration),
+        upload: Option<Rc<Upload>>,
+    ) {
         let _permit = Arc::clone(&self.connection.permit);
-        self.connection.line.occupied.set(Some(Occupied { slot, _permit, patience }));
+        self.connection.line.occupied.set(Some(Occupied { slot, _permit, patience, job, upload }));
         // The limit of connections counts for each caller then, so only those with a slot may be open.
         if self.pool.endpoint.borrow().on_behalf_of.is_some() {
             self.expires = Some(Mono::ZERO);
@@ -619,6 +624,9 @@ async fn open(
     let slot = Slot::new(pool);
     let epoch = cluster.tls.epoch();
     let stream = pool.dial(cluster, Alpn::Http1, options.connect_timeout).await?;
+    if let Some(socket) = stream.tcp().filter(|_| options.awaits_accept) {
+        outrigger_net::until_accepted(socket).await.map_err(ProxyError::dial)?;
+    }
     let peer_expiry = PeerExpiry::of(&stream, cluster);
     let history = History { opened: clock::now(), epoch, peer_expiry, served: 0 };
     Ok(Connection::new(slot, Arc::new(permit), stream.batched(), history, options.http1))

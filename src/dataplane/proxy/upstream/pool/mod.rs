@@ -53,6 +53,8 @@ pub(crate) struct ConnectionOptions {
     pub(crate) connect_timeout: Duration,
     /// Properties of a new HTTP/1 connection.
     pub(crate) http1: Settings,
+    /// Whether such a connection is used only when the application has taken it from its backlog.
+    pub(crate) awaits_accept: bool,
 }
 
 impl ConnectionOptions {
@@ -62,7 +64,12 @@ impl ConnectionOptions {
 
     /// Accepts any pooled connection, or a new one within the service's connect timeout.
     pub(crate) fn any(cluster: &Cluster, http1: Settings) -> Self {
-        Self { max_idle: Duration::MAX, connect_timeout: cluster.params.connect_timeout, http1 }
+        Self {
+            max_idle: Duration::MAX,
+            connect_timeout: cluster.params.connect_timeout,
+            http1,
+            awaits_accept: false,
+        }
     }
 
     /// Returns the connect timeout while other endpoints are left to try: a fifth of `limit`, but long enough for the

@@ -177,14 +177,7 @@ fn specific(finding: &Finding<'_>, view: View) -> Option<String> {
         {
             "compare port and path in `health_check` of the service with what its instances serve"
         }
-        Fact::Shortage(shortage) if shortage.has_instance => &format!(
-            "start more instances of `{}`, or raise its `concurrency.limit` if each can take more at once",
-            finding.service
-        ),
-        Fact::Shortage(_) => &format!(
-            "start an instance of `{}`; an autoscaler can do that when `outrigger_queue_waiting` is above 0",
-            finding.service
-        ),
+        Fact::Shortage(shortage) => &more_instances(finding.service, shortage.has_instance),
         Fact::Failures(group) => setting(finding, group)?,
         Fact::Denial(denied) if denied.is_partial && denied.barrier != Barrier::ExternalAuthorization => {
             "compare the requests in `outrigger tap --recent --status 403` with the permissions in `outrigger intentions ls`"
@@ -222,6 +215,18 @@ fn specific(finding: &Finding<'_>, view: View) -> Option<String> {
         ),
     };
     Some(text.to_owned())
+}
+
+fn more_instances(service: &str, has_instance: bool) -> String {
+    if has_instance {
+        format!(
+            "start more instances of `{service}`, or raise its `concurrency.limit` if each can take more at once"
+        )
+    } else {
+        format!(
+            "start an instance of `{service}`; an autoscaler can do that when `outrigger_queue_waiting` is above 0"
+        )
+    }
 }
 
 fn setting(finding: &Finding<'_>, group: &Failures) -> Option<&'static str> {

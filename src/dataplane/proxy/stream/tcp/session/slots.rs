@@ -22,6 +22,7 @@ use outrigger_types::{Mono, Priority};
 const FIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// An instance that has room grants a slot sooner. Until then, a client that has sent everything has not left.
 const GRANT_TIME: Duration = Duration::from_secs(1);
+const REFUSAL_TIME: Duration = Duration::from_millis(50);
 
 /// Returns the index of the endpoint that takes a connection in place of `drawn`, with the offer that keeps its slot. `None`
 /// if that endpoint has left the service meanwhile.
@@ -47,10 +48,18 @@ pub(super) async fn find_place(
     Ok(search.index_of(endpoint).map(|index| (index, grant.map(|(_, offer)| offer))))
 }
 
-/// Takes a slot of the application that was granted to `caller`, or is free.
-pub(super) fn try_take(slots: &Arc<Slots>, caller: Option<&Caller>, address: IpAddr) -> Option<Slot> {
-    let (service, now) = (caller_id(caller, address).service, clock::now());
-    slots.claim_for_stream(service, now).or_else(|| slots.try_take(service, now))
+/// Takes a slot of the application that was granted to `caller`, or is free within a moment. An application that refuses
+/// connections frees its slots that fast, and the caller can only go elsewhere until it is told to wait.
+pub(super) async fn try_take(slots: &Arc<Slots>, caller: Option<&Caller>, address: IpAddr) -> Option<Slot> {
+    let (service, began) = (caller_id(caller, address).service, clock::now());
+    loop {
+        let now = clock::now();
+        let slot = slots.claim_for_stream(service, now).or_else(|| slots.try_take(service, now));
+        if slot.is_some() || now.since(began) >= REFUSAL_TIME {
+            return slot;
+        }
+        tokio::time::sleep(REFUSAL_TIME / 25).await;
+    }
 }
 
 /// Waits for one.
