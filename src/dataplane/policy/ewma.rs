@@ -279,14 +279,11 @@ impl TrackRecord {
     /// Whether it is too early to risk another request that cannot be repeated.
     #[inline]
     pub fn needs_rest(&self, now: Mono) -> bool {
-        self.doubt(now) > IN_DOUBT
+        // An endpoint that hangs looks busy, so it gets its requests one after another, and loses each.
+        let hangs = || self.is_overdue(now) && now.since(self.silent_since.get()) >= SESSION_PAUSE;
+        (self.doubt(now) > IN_DOUBT || hangs())
             && now.since(self.last_started.get().max(self.failed_at.get())) < REST
             && (self.has_lost.load(Relaxed) || self.is_overdue(now))
-    }
-
-    /// Whether the last attempt began so long ago that another may test the endpoint.
-    pub fn is_due_for_test(&self, now: Mono) -> bool {
-        now.since(self.last_started.get()) >= PROMPT && self.standing(now).burden <= 1.0
     }
 
     /// What a caller should check in the next response. Caution outlasts the doubt, because an endpoint may flap.
@@ -476,6 +473,17 @@ mod tests {
             erring.settle(Outcome::ServerError, at(millis), at(millis));
         }
         assert_eq!([stalled, refusing, erring].map(|one| one.needs_rest(at(5000))), [true, false, false]);
+    }
+
+    #[test]
+    fn an_endpoint_that_has_left_two_requests_unanswered_for_seconds_rests_until_it_answers() {
+        let record = TrackRecord::default();
+        record.give_up(begin(&record, 0, true), at(4000));
+        assert!(!record.needs_rest(at(4000)));
+        let second = begin(&record, 4000, true);
+        assert!(record.needs_rest(at(4001)));
+        record.answer(second, at(4002));
+        assert!(!record.needs_rest(at(4002)));
     }
 
     #[test]

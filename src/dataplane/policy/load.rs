@@ -33,14 +33,16 @@ pub struct OpenRequests {
     /// The current generation, the open requests of the one before, and its own. Older ones are parked.
     recent: AtomicU64,
     generation_began: AtomicU64,
-    /// The most that were ever parked at once. The endpoint can work beside that many.
+    /// The most that were ever parked at once, or long and passed by a brief one. The endpoint can work beside that many.
     most_parked: AtomicU32,
     /// The open requests that are known to be long.
     long: AtomicU32,
+    long_began_at: AtomicU64,
     /// When a request last ended well, or began at an idle endpoint.
     progress_at: AtomicU64,
     /// When a brief request last ended well, or one began beside none but parked ones.
     still_since: AtomicU64,
+    tested_at: AtomicU64,
 }
 
 /// Says when a request began; [`OpenRequests::end`] needs it.
@@ -48,6 +50,7 @@ pub struct OpenRequests {
 pub struct Generation {
     number: u16,
     is_long: bool,
+    began: Mono,
 }
 
 impl OpenRequests {
@@ -61,7 +64,7 @@ impl OpenRequests {
         if recent << u16::BITS == 0 {
             self.still_since.store(now.as_nanos(), Relaxed);
         }
-        Generation { number: (recent >> GENERATION_SHIFT) as u16, is_long: false }
+        Generation { number: (recent >> GENERATION_SHIFT) as u16, is_long: false, began: now }
     }
 
     /// Says whether a request that has just begun `is_long`. As many of those as were ever parked need not be passed again.
@@ -70,12 +73,13 @@ impl OpenRequests {
         if self.most_parked.load(Relaxed) > 0 && is_long() {
             generation.is_long = true;
             self.long.fetch_add(1, Relaxed);
+            self.long_began_at.store(generation.began.as_nanos(), Relaxed);
         }
     }
 
     /// A request has ended, in whatever way.
     #[inline]
-    pub fn end(&self, Generation { number: began_in, is_long }: Generation) {
+    pub fn end(&self, Generation { number: began_in, is_long, .. }: Generation) {
         self.all.fetch_sub(1, Relaxed);
         if is_long {
             self.long.fetch_sub(1, Relaxed);
@@ -99,6 +103,10 @@ impl OpenRequests {
         // It has passed all others if none has made room for it.
         let was_still = self.is_at_standstill(now) && now.since(last_progress) > took;
         self.still_since.store(now.as_nanos(), Relaxed);
+        let long = self.long.load(Relaxed);
+        if long > 0 && now.since(Mono::from_nanos(self.long_began_at.load(Relaxed))) > took {
+            self.most_parked.fetch_max(long, Relaxed);
+        }
         if now.since(Mono::from_nanos(self.generation_began.load(Relaxed))) >= GENERATION {
             self.generation_began.store(now.as_nanos(), Relaxed);
             let _ = self.recent.fetch_update(Relaxed, Relaxed, |recent| {
@@ -118,7 +126,9 @@ impl OpenRequests {
         match length {
             Length::Long => self.all.load(Relaxed),
             Length::Brief => {
-                let harmless = self.long.load(Relaxed).min(self.most_parked.load(Relaxed));
+                // Only a guess lets the number grow, and a large one is no small pool of workers.
+                let most = self.most_parked.load(Relaxed);
+                let harmless = self.long.load(Relaxed).min(most + most / 4);
                 self.unparked().min(self.all.load(Relaxed).saturating_sub(harmless))
             }
         }
@@ -136,6 +146,15 @@ impl OpenRequests {
     pub fn is_at_standstill(&self, now: Mono) -> bool {
         now.since(Mono::from_nanos(self.still_since.load(Relaxed))) >= STANDSTILL
             && self.load(Length::Brief) > 0
+    }
+
+    /// Whether such a request should go there now. It is then taken to have gone.
+    pub fn begin_test(&self, now: Mono) -> bool {
+        let is_due = now.since(Mono::from_nanos(self.tested_at.load(Relaxed))) >= GENERATION;
+        if is_due {
+            self.tested_at.store(now.as_nanos(), Relaxed);
+        }
+        is_due
     }
 
     /// How long a request that usually takes `job` may have to wait for others; zero if none is in its way.

@@ -131,7 +131,8 @@ impl Cluster {
             group.endpoints().get(at).filter(|one| one.live.open_requests().is_at_standstill(now))?;
         let is_due = group.share() > 0.0
             && endpoint.eligible(now)
-            && endpoint.live.track_record().is_due_for_test(now);
+            && endpoint.live.track_record().standing(now).burden <= 1.0
+            && endpoint.live.open_requests().begin_test(now);
         Some((group.indices().nth(at).filter(|_| is_due)?, endpoint.admit(now)?))
     }
 

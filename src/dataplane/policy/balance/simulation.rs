@@ -107,7 +107,8 @@ impl World {
             let is_test = self.tests
                 && length == Length::Brief
                 && open.is_at_standstill(now)
-                && record.is_due_for_test(now);
+                && record.standing(now).burden <= 1.0
+                && open.begin_test(now);
             let index = if is_test {
                 drawn
             } else {
@@ -167,7 +168,7 @@ fn peak_ewma_does_not_starve_a_slightly_slower_endpoint() {
 }
 
 #[test]
-fn peak_ewma_shuns_no_endpoint_in_a_mix_of_short_and_long_requests() {
+fn peak_ewma_spreads_a_mix_of_short_and_long_requests_evenly() {
     for long in [(1, 20_000), (10, 3000), (50, 20_000), (100, 20_000), (10, 200), (50, 100), (90, 100)] {
         for (seconds, rate) in [(30, 40), (600, 2)] {
             for seed in 0..14 {
@@ -175,9 +176,8 @@ fn peak_ewma_shuns_no_endpoint_in_a_mix_of_short_and_long_requests() {
                 // The endpoints first show that they work beside long requests.
                 world.run(60, rate, None);
                 let got = world.run(seconds, rate, None);
-                // Brief requests avoid an endpoint that has more long ones than ever before, until one has passed them.
                 assert!(
-                    (0..3).all(|index| share(&got, index) > 0.4 / 3.0),
+                    (0..3).all(|index| share(&got, index) > 0.6 / 3.0),
                     "{long:?} {rate} {seed}: {got:?}"
                 );
             }
