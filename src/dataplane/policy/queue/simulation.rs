@@ -86,7 +86,7 @@ enum ToCaller {
     Answer(u32, Answer),
 }
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 enum Event {
     Arrive(usize),
     GiveUp(usize),
