@@ -108,7 +108,7 @@ fn under_lasting_overload_the_instances_do_useful_work() {
             let ends = world.run();
             let in_time = served(&ends).len() as f64 / (65.0 * 6.0 / WORKERS.job);
             let (rejected, gave_up) = (count(&ends, End::Rejected), count(&ends, End::GaveUp));
-            assert!(in_time >= 0.9 && rejected > gave_up * 3 / 2, "{load}: {in_time} {rejected} {gave_up}");
+            assert!(in_time >= 0.9 && rejected > 3 * gave_up, "{load}: {in_time} {rejected} {gave_up}");
         }
     });
 }
