@@ -84,12 +84,14 @@ pub struct Attempt {
     pub started: Mono,
     /// Whether the service usually answers such a request promptly.
     pub is_usual: bool,
+    /// Whether it is known to take long while the endpoint answers others. Its latency then says nothing about the endpoint.
+    pub is_parked: bool,
 }
 
 impl Attempt {
     /// An attempt that the record does not wait for.
     pub const fn untracked(started: Mono) -> Self {
-        Self { started, is_usual: false }
+        Self { started, is_usual: false, is_parked: false }
     }
 }
 
@@ -145,11 +147,11 @@ impl TrackRecord {
             add(&self.unanswered_usual, 1);
         }
         self.last_started.set(started);
-        Attempt { started, is_usual }
+        Attempt { started, is_usual, is_parked: false }
     }
 
     /// An attempt has ended in a way that shows neither an answer nor silence.
-    pub fn withdraw(&self, Attempt { started, is_usual }: Attempt) {
+    pub fn withdraw(&self, Attempt { started, is_usual, .. }: Attempt) {
         if started >= self.silent_since.get() {
             add(&self.unanswered, -1);
             add(&self.unanswered_usual, -i32::from(is_usual));
@@ -165,7 +167,7 @@ impl TrackRecord {
 
     /// An attempt is answered.
     #[inline]
-    pub fn answer(&self, Attempt { started, .. }: Attempt, now: Mono) -> Pace {
+    pub fn answer(&self, Attempt { started, is_parked, .. }: Attempt, now: Mono) -> Pace {
         let (latency, is_overtaken) = (now.since(started), started < self.newest_answered.get());
         let pace = match (latency < PROMPT, is_overtaken && self.newest_was_prompt.load(Relaxed)) {
             (true, _) => Pace::Prompt,
@@ -182,7 +184,7 @@ impl TrackRecord {
         }
         let (latency, mean) = (latency.as_secs_f32(), self.mean.get());
         // If a later attempt was answered sooner, this request is slow and not the endpoint.
-        if !is_overtaken {
+        if !is_overtaken && !is_parked {
             self.newest_answered.set(started);
             self.newest_was_prompt.store(pace == Pace::Prompt, Relaxed);
             self.best.set(latency.min(2.0 * (self.best.get() + NOISE)));

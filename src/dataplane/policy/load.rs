@@ -25,8 +25,12 @@ impl Length {
     }
 }
 
-/// Counts the open requests of one endpoint. One is *parked* when it has been open for a second or two while the endpoint has
-/// finished brief ones, as beside a long poll or a WebSocket. An endpoint with one worker therefore never has parked requests.
+/// Counts the open requests of one endpoint, and keeps two rules for brief requests.
+///
+/// - An open request is in their way unless it is *parked*: the endpoint has answered a brief one beside it, or beside as many
+///   long ones. Nothing is guessed, so a pool of workers never looks free while all of them are busy.
+/// - What is not known is tested at once, so long polls do not keep requests away. Each test that fails doubles the pause before
+///   the next one, so a pool pays for few.
 #[derive(Debug, Default)]
 pub struct OpenRequests {
     all: AtomicU32,
@@ -43,6 +47,8 @@ pub struct OpenRequests {
     /// When a brief request last ended well, or one began beside none but parked ones.
     still_since: AtomicU64,
     tested_at: AtomicU64,
+    /// The tests since one has succeeded.
+    tests: AtomicU32,
 }
 
 /// Says when a request began; [`OpenRequests::end`] needs it.
@@ -67,14 +73,15 @@ impl OpenRequests {
         Generation { number: (recent >> GENERATION_SHIFT) as u16, is_long: false, began: now }
     }
 
-    /// Says whether a request that has just begun `is_long`. As many of those as were ever parked need not be passed again.
+    /// Says whether a request that has just begun `is_long`. Returns whether it is, at an endpoint that works beside such requests.
     #[inline]
-    pub fn classify(&self, generation: &mut Generation, is_long: impl FnOnce() -> bool) {
+    pub fn classify(&self, generation: &mut Generation, is_long: impl FnOnce() -> bool) -> bool {
         if self.most_parked.load(Relaxed) > 0 && is_long() {
             generation.is_long = true;
             self.long.fetch_add(1, Relaxed);
             self.long_began_at.store(generation.began.as_nanos(), Relaxed);
         }
+        generation.is_long
     }
 
     /// A request has ended, in whatever way.
@@ -103,6 +110,9 @@ impl OpenRequests {
         // It has passed all others if none has made room for it.
         let was_still = self.is_at_standstill(now) && now.since(last_progress) > took;
         self.still_since.store(now.as_nanos(), Relaxed);
+        if was_still || self.has_more_than_ever() {
+            self.tests.store(0, Relaxed);
+        }
         let long = self.long.load(Relaxed);
         if long > 0 && now.since(Mono::from_nanos(self.long_began_at.load(Relaxed))) > took {
             self.most_parked.fetch_max(long, Relaxed);
@@ -126,9 +136,7 @@ impl OpenRequests {
         match length {
             Length::Long => self.all.load(Relaxed),
             Length::Brief => {
-                // Only a guess lets the number grow, and a large one is no small pool of workers.
-                let most = self.most_parked.load(Relaxed);
-                let harmless = self.long.load(Relaxed).min(most + most / 4);
+                let harmless = self.long.load(Relaxed).min(self.most_parked.load(Relaxed));
                 self.unparked().min(self.all.load(Relaxed).saturating_sub(harmless))
             }
         }
@@ -140,21 +148,31 @@ impl OpenRequests {
         ((recent & COUNT_MASK) + (recent >> COUNT_BITS & COUNT_MASK)) as u32
     }
 
-    /// Whether requests are open that are not parked, and no brief one has ended well for seconds. Only another request can show whether
-    /// they block the endpoint, or are long polls.
+    /// Whether requests are open that are not parked, and no brief one has ended well for seconds.
     #[inline]
-    pub fn is_at_standstill(&self, now: Mono) -> bool {
+    fn is_at_standstill(&self, now: Mono) -> bool {
         now.since(Mono::from_nanos(self.still_since.load(Relaxed))) >= STANDSTILL
             && self.load(Length::Brief) > 0
     }
 
-    /// Whether such a request should go there now. It is then taken to have gone.
-    pub fn begin_test(&self, now: Mono) -> bool {
-        let is_due = now.since(Mono::from_nanos(self.tested_at.load(Relaxed))) >= GENERATION;
-        if is_due {
-            self.tested_at.store(now.as_nanos(), Relaxed);
+    #[inline]
+    fn has_more_than_ever(&self) -> bool {
+        self.long.load(Relaxed) > self.most_parked.load(Relaxed)
+    }
+
+    /// Whether a brief request should now show whether the open ones block the endpoint, or are long polls.
+    #[inline]
+    pub fn needs_test(&self, now: Mono) -> bool {
+        (self.has_more_than_ever() || self.is_at_standstill(now)) && {
+            let pause = GENERATION * (1 << self.tests.load(Relaxed).min(MAX_DOUBLINGS) >> 1);
+            now.since(Mono::from_nanos(self.tested_at.load(Relaxed))) >= pause
         }
-        is_due
+    }
+
+    /// Such a request goes there.
+    pub fn begin_test(&self, now: Mono) {
+        self.tested_at.store(now.as_nanos(), Relaxed);
+        self.tests.fetch_add(1, Relaxed);
     }
 
     /// How long a request that usually takes `job` may have to wait for others; zero if none is in its way.
@@ -217,6 +235,8 @@ impl JobTimes {
 const BRIEF: Duration = Duration::from_millis(100);
 const GENERATION: Duration = Duration::from_secs(1);
 const STANDSTILL: Duration = Duration::from_secs(2);
+/// The longest pause between tests is about a minute.
+const MAX_DOUBLINGS: u32 = 7;
 const COUNT_BITS: u32 = 24;
 const COUNT_MASK: u64 = (1 << COUNT_BITS) - 1;
 const GENERATION_SHIFT: u32 = 2 * COUNT_BITS;
@@ -282,6 +302,26 @@ mod tests {
             open.load(Length::Brief)
         });
         assert_eq!(loads, [0, 1]);
+    }
+
+    #[test]
+    fn more_long_requests_than_ever_are_tested_at_once_and_ever_more_rarely_if_they_block() {
+        let open = OpenRequests::default();
+        let first = open.begin(at(0));
+        finish(&open, 2000, 2001);
+        open.end(first);
+        open.classify(&mut open.begin(at(3000)), || true);
+        assert!(!open.needs_test(at(3000)));
+        open.classify(&mut open.begin(at(3000)), || true);
+        let is_tested = |second: &u64| {
+            let now = at(second * 1000);
+            open.needs_test(now).then(|| open.begin_test(now)).is_some()
+        };
+        assert_eq!((3..200).filter(is_tested).collect::<Vec<_>>(), [3, 4, 6, 10, 18, 34, 66, 130, 194]);
+        finish(&open, 200_000, 200_001);
+        assert_eq!((open.load(Length::Brief), open.needs_test(at(200_002))), (0, false));
+        open.classify(&mut open.begin(at(200_003)), || true);
+        assert!(open.needs_test(at(200_003)));
     }
 
     #[test]

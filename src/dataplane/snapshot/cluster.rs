@@ -116,7 +116,7 @@ impl Cluster {
         None
     }
 
-    /// Draws an endpoint of `selection`, and admits a test there if it is at a standstill. The default balancer would otherwise
+    /// Draws an endpoint of `selection`, and admits a test there if it needs one. The default balancer would otherwise
     /// avoid it for as long as a long poll lasts, and nobody would learn whether it hangs.
     #[inline]
     pub fn admit_test(
@@ -128,12 +128,13 @@ impl Cluster {
         let group = rng.choice(self.selection(selection).groups())?;
         let at = rng.usize(0..group.endpoints().len().max(1));
         let endpoint =
-            group.endpoints().get(at).filter(|one| one.live.open_requests().is_at_standstill(now))?;
+            group.endpoints().get(at).filter(|one| one.live.open_requests().needs_test(now))?;
         let is_due = group.share() > 0.0
             && endpoint.eligible(now)
-            && endpoint.live.track_record().standing(now).burden <= 1.0
-            && endpoint.live.open_requests().begin_test(now);
-        Some((group.indices().nth(at).filter(|_| is_due)?, endpoint.admit(now)?))
+            && endpoint.live.track_record().standing(now).burden <= 1.0;
+        let admitted = (group.indices().nth(at).filter(|_| is_due)?, endpoint.admit(now)?);
+        endpoint.live.open_requests().begin_test(now);
+        Some(admitted)
     }
 
     /// Picks one of [`Self::last_resorts`] at random.

@@ -144,10 +144,11 @@ class Site:
         self.start(caller)
         return caller
 
-    def post(self, caller: Joined, service: str, seconds: float = JOB_SECONDS, size: int = 100, port: int = 0) -> Call:
-        job, began = f"job-{next(self.numbers)}", time.time()
+    def post(self, caller: Joined, service: str, seconds: float = JOB_SECONDS, size: int = 100, port: int = 0,
+             key: str = "") -> Call:
+        job, began = key or f"job-{next(self.numbers)}", time.time()
         answer = LOCAL.ask(f"127.0.0.1:{port or caller.ports[OUTBOUND]}", f"/job?{job},{seconds}", "POST",
-                           {"Host": f"{service}.mesh"}, b"x" * size, PATIENCE)
+                           {"Host": f"{service}.mesh"} | ({"Idempotency-Key": key} if key else {}), b"x" * size, PATIENCE)
         return Call(job, caller.name, service, began, time.time(), "" if answer == (200, str(size)) else str(answer))
 
     def starts(self, since: float = 0) -> list[Start]:
@@ -280,11 +281,25 @@ def idle_connections_hold_no_worker(site: Site, caller: Joined) -> None:
     instance.application.kill()
 
 
+def repetitions_hold_no_slot(site: Site, caller: Joined) -> None:
+    (instance,) = site.add_instances("orders", 1, "gunicorn", 2, "concurrency: { limit: 2 }\nidempotency: {}")
+    wait_for(lambda: not site.post(caller, "orders", 0, key="first").failure, "orders is called", PATIENCE)
+    with ThreadPoolExecutor(3) as threads:
+        since = time.time()
+        repetitions = [threads.submit(site.post, caller, "orders", 5, key="same") for _ in range(3)]
+        wait_for(lambda: site.starts(since), "one of three requests with the same key runs", PATIENCE)
+        other = site.post(caller, "orders", 0)
+        check(not other.failure and not any(one.done() for one in repetitions), "those that wait for it hold no slot", other)
+    kill(instance.sidecar.child)
+    instance.application.kill()
+
+
 def crashes(site: Site) -> None:
     servers = [site.server] + [Joined(site.folder, name, site.server.invitation("--server"), 200) for name in ("second", "third")]
     site.start(*servers[1:])
     callers = [site.add_caller(name) for name in ("web", "batch")]
     idle_connections_hold_no_worker(site, callers[0])
+    repetitions_hold_no_slot(site, callers[0])
     # One service has its limit from the store, and one from its files.
     instances = site.add_instances("gunicorn", INSTANCES, "gunicorn", SLOTS, "")
     output_of("policies", "set", "gunicorn", f"concurrency.limit={SLOTS}",

@@ -1,14 +1,19 @@
 //! Simulated traffic: how policies treat slow and failing endpoints, and many requests with one key.
 
-use std::{cmp::Reverse, collections::BinaryHeap, time::Duration};
+use std::{cmp::Reverse, collections::BinaryHeap};
 
 use super::{BalanceParams, Balancer, Candidate, HashOn, Hashing};
 use crate::{
     classify::Outcome,
     ewma::{Attempt, Standing, TrackRecord},
-    load::{Generation, Length, OpenRequests},
+    load::{Generation, JobTimes, Length, OpenRequests},
+    usual::{RequestKind, UsualRequests},
 };
+use outrigger_testkit::seeds;
 use outrigger_types::Mono;
+
+const SHORT: RequestKind = RequestKind::from_key(2 << 26);
+const LONG: RequestKind = RequestKind::from_key(3 << 26);
 
 /// An endpoint with a fixed response time that may fail all requests.
 struct SimulatedEndpoint {
@@ -51,13 +56,17 @@ struct World {
     /// Whether requests test endpoints that are at a standstill.
     tests: bool,
     rng: fastrand::Rng,
-    /// The percentage of requests that take longer at any endpoint, and their time in milliseconds.
+    /// The percentage of requests that take longer at any endpoint, and their mean time in milliseconds.
     long: (u32, u64),
+    /// By how many percent that time varies.
+    spread: u64,
+    times: JobTimes,
+    usual: UsualRequests,
     /// Microseconds.
     now: u64,
     /// End time, endpoint and index in `attempts` of a request.
     under_way: BinaryHeap<Reverse<(u64, usize, usize)>>,
-    attempts: Vec<(Attempt, Generation)>,
+    attempts: Vec<(Attempt, Generation, RequestKind)>,
 }
 
 impl World {
@@ -76,6 +85,9 @@ impl World {
             rng: fastrand::Rng::with_seed(seed),
             tests: *params == BalanceParams::PeakEwma,
             long: (0, 0),
+            spread: 0,
+            times: JobTimes::default(),
+            usual: UsualRequests::default(),
             now: 1_000_000,
             under_way: BinaryHeap::new(),
             attempts: Vec::new(),
@@ -100,16 +112,21 @@ impl World {
                 self.finish(at, index, self.attempts[attempt]);
             }
             let (now, key) = (Self::mono(self.now), key.or(Some(self.rng.u64(..))));
-            let extra = if self.rng.u32(0..100) < self.long.0 { self.long.1 } else { 0 };
-            let length = Length::of(Some(Duration::from_millis(extra + self.endpoints[0].millis)));
+            let (kind, extra) = if self.rng.u32(0..100) < self.long.0 {
+                (LONG, self.long.1 * self.rng.u64(100 - self.spread..=100 + self.spread) / 100)
+            } else {
+                (SHORT, 0)
+            };
+            let (length, is_usual) = (Length::of(self.times.usual(kind)), self.usual.contains(kind));
             let drawn = self.rng.usize(0..self.endpoints.len());
             let SimulatedEndpoint { open, record, .. } = &self.endpoints[drawn];
             let is_test = self.tests
                 && length == Length::Brief
-                && open.is_at_standstill(now)
-                && record.standing(now).burden <= 1.0
-                && open.begin_test(now);
+                && is_usual
+                && open.needs_test(now)
+                && record.standing(now).burden <= 1.0;
             let index = if is_test {
+                open.begin_test(now);
                 drawn
             } else {
                 self.balancer.pick_for(&self.endpoints, &[], (key, length), now, &mut self.rng).unwrap()
@@ -118,15 +135,24 @@ impl World {
             // A failure is fast, so a latency-based policy could prefer the failing endpoint.
             let takes = if endpoint.failing { 100 } else { (endpoint.millis + extra) * 1000 };
             let mut generation = endpoint.open.begin(now);
-            endpoint.open.classify(&mut generation, || length == Length::Long);
-            self.attempts.push((endpoint.record.begin(now, extra + endpoint.millis < 1000), generation));
+            let is_parked = endpoint.open.classify(&mut generation, || length == Length::Long);
+            self.attempts.push((
+                Attempt { is_parked, ..endpoint.record.begin(now, is_usual) },
+                generation,
+                kind,
+            ));
             self.under_way.push(Reverse((self.now + takes, index, self.attempts.len() - 1)));
             got[index] += 1;
         }
         got
     }
 
-    fn finish(&mut self, at: u64, index: usize, (attempt, generation): (Attempt, Generation)) {
+    fn finish(
+        &mut self,
+        at: u64,
+        index: usize,
+        (attempt, generation, kind): (Attempt, Generation, RequestKind),
+    ) {
         let endpoint = &mut self.endpoints[index];
         endpoint.open.end(generation);
         let (started, now) = (attempt.started, Self::mono(at));
@@ -135,7 +161,8 @@ impl World {
             endpoint.record.settle(Outcome::GatewayError, started, now);
         } else {
             endpoint.open.note_success(now.since(started), now);
-            endpoint.record.answer(attempt, now);
+            self.times.observe(kind, now.since(started));
+            self.usual.observe(kind, endpoint.record.answer(attempt, now));
             endpoint.record.settle(Outcome::Success, started, now);
         }
     }
@@ -177,10 +204,22 @@ fn peak_ewma_spreads_a_mix_of_short_and_long_requests_evenly() {
                 world.run(60, rate, None);
                 let got = world.run(seconds, rate, None);
                 assert!(
-                    (0..3).all(|index| share(&got, index) > 0.6 / 3.0),
+                    (0..3).all(|index| share(&got, index) > 0.7 / 3.0),
                     "{long:?} {rate} {seed}: {got:?}"
                 );
             }
+        }
+    }
+}
+
+#[test]
+fn peak_ewma_spreads_requests_evenly_while_the_number_of_long_polls_still_grows() {
+    for (long, seconds, rate) in [((10, 3500), 12, 40), ((50, 20_000), 600, 2)] {
+        for seed in seeds(3000) {
+            let mut world = World { long, spread: 43, ..World::new(&BalanceParams::PeakEwma, 3, 6, seed) };
+            world.run(400 / rate, rate, None);
+            let got = world.run(seconds, rate, None);
+            assert!((0..3).all(|index| share(&got, index) > 0.7 / 3.0), "{long:?} {seed}: {got:?}");
         }
     }
 }

@@ -150,3 +150,14 @@ fn clients_that_leave_at_once_raise_no_doubt() {
     (0..100).for_each(|millis| record.give_up(begin(&record, millis, true), at(millis + 1)));
     assert!(!record.is_in_doubt(at(2000)) && cost(&record, 100) < 1.01);
 }
+
+#[test]
+fn parked_requests_do_not_make_an_endpoint_slow_even_if_none_overtakes_them() {
+    let record = TrackRecord::default();
+    succeed(&record, 0, 1);
+    for turn in 1..10 {
+        let poll = Attempt { is_parked: true, ..begin(&record, turn * 5000, false) };
+        record.answer(poll, at(turn * 5000 + 4000));
+    }
+    assert!(cost(&record, 49_000) < 1.01);
+}
