@@ -447,8 +447,12 @@ pub(crate) fn invitation(input: &[u8]) {
 pub(crate) fn trust_message(input: &[u8]) {
     use outrigger::{
         identity::ca::{Fingerprint, Stamp},
-        trust::{Message, core::versions::Versions},
+        trust::{Lineage, Message, core::versions::Versions},
     };
+    if let Ok(lineage) = serde_json::from_slice::<Lineage>(input) {
+        let pins = [Fingerprint::of(b"the own root")];
+        assert_eq!(lineage.successors(&pins), pins);
+    }
     let Ok(message) = serde_json::from_slice::<Message>(input) else { return };
     let offered: Vec<_> = message.versions.into_iter().map(std::sync::Arc::new).collect();
     let taken = Versions::default().with(&offered, &[Fingerprint::of(b"the own root")], Stamp::from_unix(0));

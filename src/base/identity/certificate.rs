@@ -87,7 +87,10 @@ pub fn is_signed_by_root(root: &CertificateDer<'_>, message: &[u8], signature: &
     })
 }
 
-fn attribute<T: FromStr>(certificate: &X509Certificate<'_>, kind: [u64; 7]) -> Option<T> {
+pub(super) fn attribute<T: FromStr, const N: usize>(
+    certificate: &X509Certificate<'_>,
+    kind: [u64; N],
+) -> Option<T> {
     let mut attributes = certificate.subject().iter_attributes();
     let found = attributes.find(|found| found.attr_type().iter().is_some_and(|arcs| arcs.eq(kind)))?;
     found.as_str().ok()?.parse().ok()

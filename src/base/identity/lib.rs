@@ -11,6 +11,7 @@ mod crypto;
 pub mod edge;
 mod encoded;
 pub mod external;
+mod first_contact;
 pub mod inspect;
 pub mod jwt;
 mod machine;
@@ -38,6 +39,7 @@ pub use certificate::{CertificateError, CertificateInfo, is_signed_by_root};
 pub use certificate_dir::CertificateDir;
 pub use crypto::{RandomError, random_bytes, sha256};
 pub use encoded::{EncodedError, PemPart, certificate_pem, certificates as parse_certificates};
+pub use first_contact::FirstContact;
 pub use machine::{MachineKey, MachineKeyError};
 pub use material::{Leaf, Material, MaterialError, NewTrust, PemFiles};
 pub use mesh::{

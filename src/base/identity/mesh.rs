@@ -618,7 +618,7 @@ impl AuthorityClientTls {
         Ok(Self::from_config(client_builder(TlsVersion::V13, verifier)?.with_no_client_auth()))
     }
 
-    fn from_config(mut config: ClientConfig) -> Self {
+    pub(super) fn from_config(mut config: ClientConfig) -> Self {
         config.alpn_protocols = vec![Alpn::Http1.as_bytes().to_vec()];
         config.resumption = Resumption::disabled();
         config.enable_sni = false;

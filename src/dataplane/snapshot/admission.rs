@@ -110,7 +110,8 @@ impl Admission {
             self.attempt = self.endpoint.live.track_record().begin(self.attempt.started, is_usual);
             self.waits().begin(self.attempt.started);
             let is_long = || Length::of(self.endpoint.cluster.job_time(kind)) == Length::Long;
-            self.attempt.is_parked = self.endpoint.live.open_requests().classify(&mut self.generation, is_long);
+            self.attempt.is_parked =
+                self.endpoint.live.open_requests().classify(&mut self.generation, is_long);
         }
     }
 

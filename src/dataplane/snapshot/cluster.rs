@@ -127,8 +127,7 @@ impl Cluster {
     ) -> Option<(usize, Admission)> {
         let group = rng.choice(self.selection(selection).groups())?;
         let at = rng.usize(0..group.endpoints().len().max(1));
-        let endpoint =
-            group.endpoints().get(at).filter(|one| one.live.open_requests().needs_test(now))?;
+        let endpoint = group.endpoints().get(at).filter(|one| one.live.open_requests().needs_test(now))?;
         let is_due = group.share() > 0.0
             && endpoint.eligible(now)
             && endpoint.live.track_record().standing(now).burden <= 1.0;

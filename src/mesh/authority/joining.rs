@@ -8,17 +8,14 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     ServerList,
+    pinned::{ConnectError, Pinned},
     protocol::{JOIN_PATH, PODS_PATH},
 };
 use outrigger_client::http1::{self, BodyLimit, Limits};
 use outrigger_identity::{
-    Alpn, AuthorityClientTls, ServerAddress, TlsRefusal,
+    ServerAddress, TlsRefusal,
     ca::NameClash,
     ca::{Fingerprint, Record},
-};
-use outrigger_net::{
-    self as net,
-    tls::{self, TlsTarget},
 };
 use outrigger_trust::Signed;
 use outrigger_types::{EndpointAddress, error_chain};
@@ -150,8 +147,8 @@ pub enum JoinError {
     Rejected(Explanation),
 }
 
-/// Sends `request` to `server`, if one of the roots in `pins` has signed its certificate. Cancel-safe: dropping the
-/// future closes the connection, but the request may still be processed.
+/// Sends `request` to `server`, if a root in `pins` or a successor has signed its certificate. Cancel-safe: dropping
+/// the future closes the connection, but the request may still be processed.
 ///
 /// # Errors
 /// See [`JoinError`].
@@ -191,11 +188,12 @@ async fn send(
     connect_timeout: Duration,
 ) -> Result<Option<Welcome>, JoinError> {
     let undecided = |error: &(dyn std::error::Error + 'static)| JoinError::Undecided(error_chain(error));
-    let call = AuthorityClientTls::pinned(pins).map_err(|error| undecided(&error))?;
-    let stream = net::dial(&EndpointAddress::Tcp(server), connect_timeout).await;
-    let stream = stream.map_err(|error| JoinError::Unreachable(error_chain(&error)))?;
-    let stream = tls::connect(stream, TlsTarget::Authority(&call), Alpn::Http1, CONNECT_TIMEOUT).await;
-    let stream = stream.map_err(|error| JoinError::Tls(error.reason))?;
+    let server = EndpointAddress::Tcp(server);
+    let stream = Pinned { domain: None, pins }.connect(&server, connect_timeout, CONNECT_TIMEOUT).await;
+    let stream = stream.map_err(|error| match error {
+        ConnectError::Unreachable(cause) => JoinError::Unreachable(cause),
+        ConnectError::Tls(error) => JoinError::Tls(error.reason),
+    })?;
     let body = Bytes::from(serde_json::to_vec(request).map_err(|error| undecided(&error))?);
     let request = Request::post(path).header(HOST, "outrigger-ca").body(body);
     let response = http1::send_once(stream, request.map_err(|error| undecided(&error))?, LIMITS).await;

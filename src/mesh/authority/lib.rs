@@ -5,6 +5,7 @@
 
 mod agent;
 pub mod joining;
+mod pinned;
 mod protocol;
 mod review;
 mod schedule;

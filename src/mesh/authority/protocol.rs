@@ -1,4 +1,4 @@
-//! The protocol of the certificate authority: four paths, JSON in HTTP/1.1 over TLS 1.3. Shared by client and server.
+//! The protocol of the certificate authority: JSON in HTTP/1.1 over TLS 1.3. Shared by client and server.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,6 +11,8 @@ pub(super) const CERTIFICATES_PATH: &str = "/v1/certificates";
 pub(super) const JOIN_PATH: &str = "/v1/join";
 /// POST: become a member as a pod of Kubernetes; see `joining`.
 pub(super) const PODS_PATH: &str = "/v1/pods";
+/// GET: all roots with their endorsements, for a client with an older pin.
+pub(super) const ROOTS_PATH: &str = "/v1/roots";
 /// GET: the trust bundle. The query can name the bundle that the client uses.
 pub(super) const BUNDLE_PATH: &str = "/v1/bundle";
 /// Query parameter: SHA-256 of the bundle in use, in hexadecimal digits.

@@ -10,6 +10,7 @@ use http::{Method, Request, StatusCode, header::HOST};
 use super::{
     Bundle, ServerList,
     joining::PodRequest,
+    pinned::{self, ConnectError, Pinned},
     protocol::{
         BUNDLE_PATH, BundleResponse, CERTIFICATES_PATH, IN_USE_PARAM, MACHINE_FIELD, MAX_RESPONSE, PODS_PATH,
         RECORD_FIELD, SHOWN_FIELD, SigningRequest, SigningResponse,
@@ -18,16 +19,12 @@ use super::{
 };
 use outrigger_client::http1::{self, BodyLimit, Limits};
 use outrigger_identity::{
-    Alpn, AuthorityClientTls, CertificateInfo, MachineKey, Material, PemFiles, TlsRefusal,
+    AuthorityClientTls, CertificateInfo, MachineKey, Material, PemFiles, TlsRefusal,
     ca::{
         Authority, CaError, CertificateSpec, Fingerprint, JoinToken, KeyRequest, NodeName, Presented,
         PrivateKeyPem, Stamp,
     },
     in_words, refusal_by_peer,
-};
-use outrigger_net::{
-    self as net,
-    tls::{self, TlsTarget},
 };
 use outrigger_rt::clock;
 use outrigger_types::{EndpointAddress, Secret, SpiffeId, TrustDomain};
@@ -178,21 +175,21 @@ impl CertificateSource {
         };
         let (call, (path, body)) = match credential {
             Credential::Token(token) => (
-                AuthorityClientTls::joining(&spec.domain, token.pins())?,
+                Expected::Pinned(Pinned { domain: Some(&spec.domain), pins: token.pins() }),
                 signing_request(request, Some(token.reveal())),
             ),
             Credential::Pod { token, pins } => {
                 // The welcome in the response has the fields of a `SigningResponse`.
                 let (token, time) = (token.expose().to_owned(), Stamp::from(clock::wall()).unix());
                 let body = serde_json::to_vec(&PodRequest { token, csr: request, is_server: false, time });
-                (AuthorityClientTls::joining(&spec.domain, pins)?, (PODS_PATH, body))
+                (Expected::Pinned(Pinned { domain: Some(&spec.domain), pins }), (PODS_PATH, body))
             }
             Credential::Member(material) => {
-                (AuthorityClientTls::member(material)?, signing_request(request, None))
+                (Expected::Known(AuthorityClientTls::member(material)?), signing_request(request, None))
             }
             Credential::Machine(material) => {
                 fields.extend(material.leaf.chain().next().map(|leaf| (SHOWN_FIELD, BASE64.encode(leaf))));
-                (AuthorityClientTls::returning(material)?, signing_request(request, None))
+                (Expected::Known(AuthorityClientTls::returning(material)?), signing_request(request, None))
             }
             Credential::Nothing => return Err(SourceError::NoCredential),
         };
@@ -219,7 +216,7 @@ impl CertificateSource {
             Self::Remote(servers) => servers,
         };
         let target = format!("{BUNDLE_PATH}?{IN_USE_PARAM}{}", Fingerprint::of(roots));
-        let call = AuthorityClientTls::member(material)?;
+        let call = Expected::Known(AuthorityClientTls::member(material)?);
         let fields = vec![(RECORD_FIELD, "1".to_owned())];
         let request = Outgoing { method: Method::GET, target: &target, fields, body: Bytes::new() };
         let (server, response) = request_any(servers, &call, &request).await?;
@@ -232,6 +229,12 @@ impl CertificateSource {
         };
         Ok(CheckIn { bundle, record, server_services, is_unknown })
     }
+}
+
+/// How the authority is recognised.
+enum Expected<'a> {
+    Known(AuthorityClientTls),
+    Pinned(Pinned<'a>),
 }
 
 /// A request to an authority.
@@ -288,7 +291,7 @@ async fn blocking<T: Send + 'static>(
 /// still be processed.
 async fn request_any<'s>(
     servers: &'s [EndpointAddress],
-    call: &AuthorityClientTls,
+    call: &Expected<'_>,
     request: &Outgoing<'_>,
 ) -> Result<(&'s EndpointAddress, Bytes), CaClientError> {
     let initial_text = if servers.is_empty() { "`mtls.ca.servers` is empty" } else { "" };
@@ -318,18 +321,23 @@ fn refused(text: String) -> CaClientError {
 
 async fn request_one(
     server: &EndpointAddress,
-    call: &AuthorityClientTls,
+    call: &Expected<'_>,
     Outgoing { method, target, fields, body }: &Outgoing<'_>,
 ) -> Result<Bytes, CaClientError> {
     let failed = |error: &dyn std::error::Error| unreachable(with_cause(error));
-    let stream = net::dial(server, CONNECT_TIMEOUT).await.map_err(|error| failed(&error))?;
-    let secured = tls::connect(stream, TlsTarget::Authority(call), Alpn::Http1, CONNECT_TIMEOUT).await;
-    let stream = secured.map_err(|error| match error.reason {
-        // A busy authority closes connections; that says nothing about our token.
-        TlsRefusal::Closed | TlsRefusal::Timeout => unreachable(format!("TLS: {error}")),
-        // Nor does a wrong clock, which may be corrected.
-        TlsRefusal::Expired | TlsRefusal::NotYetValid => unreachable(format!("TLS: {}", error.source)),
-        _ => refused(format!("TLS: {}", error.source)),
+    let connected = match call {
+        Expected::Known(tls) => pinned::connect(server, tls, CONNECT_TIMEOUT, CONNECT_TIMEOUT).await,
+        Expected::Pinned(pinned) => pinned.connect(server, CONNECT_TIMEOUT, CONNECT_TIMEOUT).await,
+    };
+    let stream = connected.map_err(|error| match error {
+        ConnectError::Unreachable(cause) => unreachable(cause),
+        ConnectError::Tls(error) => match error.reason {
+            // A busy authority closes connections; that says nothing about our token.
+            TlsRefusal::Closed | TlsRefusal::Timeout => unreachable(format!("TLS: {error}")),
+            // Nor does a wrong clock, which may be corrected.
+            TlsRefusal::Expired | TlsRefusal::NotYetValid => unreachable(format!("TLS: {}", error.source)),
+            _ => refused(format!("TLS: {}", error.source)),
+        },
     })?;
     let request = Request::builder().method(method).uri(*target).header(HOST, "outrigger-ca");
     let request = fields.iter().fold(request, |request, (name, value)| request.header(*name, value));

@@ -7,6 +7,7 @@ pub mod core;
 mod exchange;
 mod gossip_keys;
 mod handle;
+mod lineage;
 mod signed;
 #[cfg(test)]
 mod tests;
@@ -15,5 +16,6 @@ pub use self::{
     exchange::{ExchangeError, Message},
     gossip_keys::GossipKeys,
     handle::{Held, Roots, Standing, Trust},
+    lineage::Lineage,
     signed::{Signed, read_file, write_file},
 };

@@ -1,12 +1,12 @@
 //! A version of the record as it is stored and sent, its signatures, and the file `trust.json`.
 
-use std::{io, path::Path, sync::Arc};
+use std::{collections::BTreeMap, io, path::Path, sync::Arc};
 
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
 use crate::core::{
-    record::{Endorsement, Record},
+    record::{Endorsement, Record, Root},
     versions::Version,
 };
 use outrigger_identity::{
@@ -64,14 +64,6 @@ impl Signed {
         let id = Fingerprint::of(format!("{} {}", envelope.root, envelope.record).as_bytes());
         Self { envelope, record, id }
     }
-
-    fn has_signed(&self, root: Fingerprint, message: &[u8], signature: &str) -> bool {
-        let certificate = root_certificate(&self.record, root);
-        let signature = HEXLOWER.decode(signature.as_bytes()).ok();
-        certificate
-            .zip(signature)
-            .is_some_and(|(root, signature)| is_signed_by_root(&root, message, &signature))
-    }
 }
 
 impl Version for Signed {
@@ -85,12 +77,11 @@ impl Version for Signed {
 
     fn signer(&self) -> Option<Fingerprint> {
         let Envelope { record, root, signature } = &self.envelope;
-        self.has_signed(*root, &signed_bytes(record), signature).then_some(*root)
+        has_signed(&self.record.roots, *root, &signed_bytes(record), signature).then_some(*root)
     }
 
     fn endorser(&self, root: Fingerprint) -> Option<Fingerprint> {
-        let Endorsement { by, signature } = self.record.roots.get(&root)?.endorsement.as_ref()?;
-        self.has_signed(*by, &endorsed_bytes(root), signature).then_some(*by)
+        endorser(&self.record.roots, root)
     }
 }
 
@@ -135,7 +126,29 @@ pub fn write_file(directory: &Path, versions: Vec<Signed>) -> io::Result<()> {
 
 /// The certificate of a root of `record`, if it has the fingerprint under which it is listed.
 pub(crate) fn root_certificate(record: &Record, root: Fingerprint) -> Option<CertificateDer<'static>> {
-    let parsed = parse_certificates(record.roots.get(&root)?.certificate.as_bytes()).ok()?;
+    certificate_in(&record.roots, root)
+}
+
+/// The one of `roots` that has endorsed `root`, if its signature is right.
+pub(crate) fn endorser(roots: &BTreeMap<Fingerprint, Root>, root: Fingerprint) -> Option<Fingerprint> {
+    let Endorsement { by, signature } = roots.get(&root)?.endorsement.as_ref()?;
+    has_signed(roots, *by, &endorsed_bytes(root), signature).then_some(*by)
+}
+
+fn has_signed(
+    roots: &BTreeMap<Fingerprint, Root>,
+    root: Fingerprint,
+    message: &[u8],
+    signature: &str,
+) -> bool {
+    let signature = HEXLOWER.decode(signature.as_bytes()).ok();
+    certificate_in(roots, root)
+        .zip(signature)
+        .is_some_and(|(root, signature)| is_signed_by_root(&root, message, &signature))
+}
+
+fn certificate_in(roots: &BTreeMap<Fingerprint, Root>, root: Fingerprint) -> Option<CertificateDer<'static>> {
+    let parsed = parse_certificates(roots.get(&root)?.certificate.as_bytes()).ok()?;
     parsed.into_iter().find(|certificate| Fingerprint::of(certificate) == root)
 }
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::{
-    GossipKeys, Roots, Signed, Trust,
+    GossipKeys, Lineage, Roots, Signed, Trust,
     core::{
         record::Record,
         update::{self, Observed},
@@ -240,4 +240,26 @@ fn a_changed_version_has_no_signer() {
     let read = |text: &str| serde_json::from_str::<Signed>(text).unwrap().signer();
     assert_eq!(read(&text), Some(mesh.roots()[0]));
     assert_eq!(read(&text.replace(r#"version\":41"#, r#"version\":42"#)), None);
+}
+
+#[test]
+fn a_pin_leads_to_the_later_roots_of_its_mesh_and_to_no_root_that_only_claims_so() {
+    let (mesh, other) = (Mesh::new(), Mesh::new());
+    let (server, mut roots) = (mesh.sidecar(&[]), mesh.roots());
+    for _ in 0..9 {
+        mesh.authority.rotate(Force::Yes, SystemTime::now()).unwrap();
+        mesh.sign(&server, |_| {});
+        roots.extend(mesh.roots());
+    }
+    let mut record = server.trust.held().record().clone();
+    let mut forged = other.version(&other.sidecar(&[]), |_| {}).record().roots.clone();
+    for root in forged.values_mut() {
+        root.endorsement = record.roots.values().find_map(|real| real.endorsement.clone());
+    }
+    record.roots.extend(forged);
+    let mut seen = std::collections::BTreeSet::new();
+    roots.retain(|root| seen.insert(*root));
+    assert_eq!(roots.len(), 4);
+    assert_eq!(Lineage::of(&record).successors(&roots[..1]), roots);
+    assert_eq!(Lineage::of(&record).successors(&roots[2..3]), roots[2..]);
 }

@@ -127,10 +127,9 @@ fn describe(error: &JoinError) -> (u8, String, &str) {
         ),
         JoinError::Tls(TlsRefusal::UnknownIssuer) => (
             exit::DENIED,
-            "the token is for another mesh or older than a rotation of the root, or this is not the port for joining; it \
-             was not sent".to_owned(),
-            "use the address and the token of one line from `outrigger invite`. A token from before a rotation of the \
-             root no longer works",
+            "the token is for another mesh, or this is not the port for joining; it was not sent".to_owned(),
+            "use the address and the token of one line from `outrigger invite`. A server of release 0.5 does not \
+             take a token from before a rotation of the root",
         ),
         JoinError::Tls(TlsRefusal::Expired | TlsRefusal::NotYetValid) => (
             exit::DENIED,

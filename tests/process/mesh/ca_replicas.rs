@@ -118,23 +118,21 @@ async fn a_command_on_one_server_sees_what_another_has_just_changed() {
 }
 
 #[tokio::test]
-async fn a_rotation_names_the_invitations_that_it_would_end_and_waits_for_force() {
+async fn a_rotation_names_the_invitations_from_before_it_and_does_not_wait_for_them() {
     let seed = free_address().to_string();
     let server = Server::start(TestCa::new(), "desk-1", &seed, &seed).await;
     let old = token_id(&server.run(&["invite", "web", "--uses", "500", "--ttl", "90d"]));
     let announced = server.run(&["ca", "rotate", "--yes"]);
     let new = token_id(&server.run(&["invite", "web", "--uses", "500", "--ttl", "90d"]));
-    let refusal = eventually("the sidecar has the new root", async || {
+    let reissued = eventually("the sidecar has the new root", async || {
         let output = server.command(&["ca", "rotate", "--yes"]).output().unwrap();
-        assert_eq!(output.status.code(), Some(7), "{output:?}");
-        Some(String::from_utf8(output.stderr).unwrap()).filter(|text| !text.contains("not been fetched"))
+        output.status.success().then(|| succeeded(output))
     })
     .await;
-    let forced = server.run(&["ca", "rotate", "--yes", "--force"]);
-    for text in [announced, refusal, forced] {
-        assert!(text.contains(&old) && !text.contains(&new), "{text}");
+    for text in [announced, reissued] {
+        assert!(text.contains(&old) && !text.contains(&new) && text.contains("will stay usable"), "{text}");
     }
     let list = server.run(&["invite", "--list"]);
-    assert_eq!([state_of(&list, &old), state_of(&list, &new)], ["outdated", "usable"]);
-    assert!(server.run(&["ca", "status"]).contains(" 1 usable"));
+    assert_eq!([state_of(&list, &old), state_of(&list, &new)], ["usable", "usable"]);
+    assert!(server.run(&["ca", "status"]).contains(" 2 usable"));
 }

@@ -17,6 +17,7 @@ mod member_copies;
 mod member_removal;
 mod mesh_rate_limits;
 mod namespaces;
+mod old_pins;
 mod queries;
 mod quorum;
 mod route_by_name;

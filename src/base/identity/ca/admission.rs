@@ -119,6 +119,7 @@ impl Authority {
     }
 
     fn decide(&self, state: &mut CaState, candidate: &Candidate, now: Stamp) -> Result<Admitted, CaError> {
+        let oldest_pin = state.oldest_pin();
         let token = authenticate(&mut state.tokens, &candidate.token).map_err(CaError::Token)?;
         let member = candidate.member.as_ref();
         let claim =
@@ -134,7 +135,7 @@ impl Authority {
             () if token.revoked_at.is_some() => Some(TokenError::Revoked),
             () if token.spent_at.is_some() && !is_repeated => Some(TokenError::Spent),
             () if token.expires_at <= now => Some(TokenError::Expired),
-            () if token.newest_root < state.signing => Some(TokenError::OldRoot),
+            () if token.newest_root < oldest_pin => Some(TokenError::OldRoot),
             () if member.is_some() && token.invitation.is_none() => Some(TokenError::NoInvitation),
             () if expected.is_some() && expected != token.identity.service() => {
                 Some(TokenError::OtherService)

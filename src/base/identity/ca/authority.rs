@@ -18,6 +18,7 @@
 
 use std::{
     fs::{self, Permissions},
+    ops::RangeInclusive,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
@@ -121,7 +122,7 @@ impl Authority {
         check_lifetime("revocation list", params.crl_ttl, HOUR, YEAR)?;
         let (_lock, authority) =
             Self::prepare_directory(directory, Keys::derive(master)?, &params.trust_domain)?;
-        let first = authority.make_root(1, params.root_ttl, now)?;
+        let first = authority.make_root(1..=1, params.root_ttl, now)?;
         let state = CaState {
             trust_domain: params.trust_domain.clone(),
             leaf_ttl_s: params.leaf_ttl.as_secs(),
@@ -242,9 +243,14 @@ impl Authority {
     }
 
     /// Creates a root and writes its key. Until a state refers to it, the key file is unused and will be overwritten.
-    pub(super) fn make_root(&self, generation: u32, ttl: Duration, now: Stamp) -> Result<Root, CaError> {
-        let (root, sealed) = root::generate(&self.keys, &self.trust_domain, generation, ttl, now)?;
-        self.write_key(generation, &sealed)?;
+    pub(super) fn make_root(
+        &self,
+        generations: RangeInclusive<u32>,
+        ttl: Duration,
+        now: Stamp,
+    ) -> Result<Root, CaError> {
+        let (root, sealed) = root::generate(&self.keys, &self.trust_domain, generations, ttl, now)?;
+        self.write_key(root.generation, &sealed)?;
         Ok(root)
     }
 

@@ -1,6 +1,6 @@
 //! Creates root certificates and loads them for signing. Their keys are encrypted. `authority.rs` stores both.
 
-use std::{path::Path, time::Duration};
+use std::{ops::RangeInclusive, path::Path, time::Duration};
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -9,20 +9,29 @@ use rcgen::{
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, pem::PemObject as _};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::{Stamp, error::CaError, seal::Keys, state::Root};
-use crate::names::{Fingerprint, Serial};
+use super::{
+    Stamp,
+    error::CaError,
+    seal::Keys,
+    state::{CaState, Root},
+};
+use crate::{
+    certificate::attribute,
+    names::{Fingerprint, Serial},
+};
 use outrigger_types::TrustDomain;
 
 /// Creates a root with its encrypted key: ECDSA P-256. It may sign leaf certificates and revocation lists, but no
-/// intermediates.
+/// intermediates. `generations` ends with its own, and begins with its [`Root::oldest_pin`].
 pub(super) fn generate(
     keys: &Keys,
     trust_domain: &TrustDomain,
-    generation: u32,
+    generations: RangeInclusive<u32>,
     ttl: Duration,
     now: Stamp,
 ) -> Result<(Root, Vec<u8>), CaError> {
     let failed = |source| CaError::Generate { what: "a root", source };
+    let (oldest_pin, generation) = generations.into_inner();
     let (not_before, not_after) = (now.minus(SKEW), now.plus(ttl));
     let mut params = CertificateParams::default();
     params.not_before = not_before.system_time().into();
@@ -31,6 +40,9 @@ pub(super) fn generate(
     params.distinguished_name = DistinguishedName::new();
     // The generation makes the names of roots unique, because revocation lists are matched by name.
     params.distinguished_name.push(DnType::CommonName, format!("Outrigger CA {trust_domain} {generation}"));
+    if oldest_pin < generation {
+        params.distinguished_name.push(DnType::from_oid(&OLDEST_PIN), oldest_pin.to_string());
+    }
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
@@ -62,9 +74,29 @@ pub(super) fn issuer(
     Issuer::from_ca_cert_der(&der, key).map_err(failed)
 }
 
+impl Root {
+    /// The oldest generation whose join tokens stay usable while this root signs. A root of release 0.5 has ended all
+    /// earlier ones. It is in the certificate, because that release rejects a new field of the state.
+    pub(super) fn oldest_pin(&self) -> u32 {
+        let der = CertificateDer::from_pem_slice(self.certificate.as_bytes()).ok();
+        let named = der.and_then(|der| attribute(&X509Certificate::from_der(&der).ok()?.1, OLDEST_PIN));
+        named.unwrap_or(self.generation)
+    }
+}
+
+impl CaState {
+    /// [`Root::oldest_pin`] of the signing root.
+    pub(super) fn oldest_pin(&self) -> u32 {
+        let signing = self.roots.iter().find(|root| root.generation == self.signing);
+        signing.map_or(self.signing, Root::oldest_pin)
+    }
+}
+
 fn key_purpose(generation: u32) -> String {
     format!("private key of root {generation}")
 }
 
+/// The attribute `generationQualifier` (RFC 4519 §2.11).
+const OLDEST_PIN: [u64; 4] = [2, 5, 4, 44];
 /// Certificates are backdated by this time, for peers whose clocks are slow.
 pub const SKEW: Duration = Duration::from_secs(300);

@@ -7,7 +7,7 @@ use super::{
     Stamp,
     authority::Authority,
     error::CaError,
-    state::{CaState, Leaf, Phase, Token},
+    state::{CaState, Leaf, Phase, Root, Token},
 };
 
 /// A step of a root rotation.
@@ -47,8 +47,10 @@ pub struct Rotation {
     /// new root does not sign. The authority cannot detect bundles that were copied by hand. Empty while there is no
     /// new root.
     pub without_new_root: Vec<Leaf>,
-    /// Usable join tokens that only have the fingerprint of the old root, and end when the new one signs. While there
-    /// are any, it does not. Empty from then on.
+    /// Usable join tokens from before the new root. They stay usable, but not for clients of release 0.5. Empty once the
+    /// new root signs.
+    pub older_tokens: Vec<Token>,
+    /// The same if release 0.5 has made the new root: they end when it signs. While there are any, it does not.
     pub stale_tokens: Vec<Token>,
 }
 
@@ -74,7 +76,7 @@ impl Authority {
             match rotation.step {
                 RotationStep::Trust => {
                     let ttl = Duration::from_secs(state.root_ttl_s);
-                    state.roots.push(self.make_root(rotation.new, ttl, now)?);
+                    state.roots.push(self.make_root(state.oldest_pin()..=rotation.new, ttl, now)?);
                 }
                 RotationStep::Reissue if force == Force::No && !rotation.without_new_root.is_empty() => {
                     return Err(CaError::NewRootNotFetched(rotation.without_new_root));
@@ -111,8 +113,13 @@ fn next_rotation(state: &CaState, now: Stamp) -> Rotation {
             state.unmigrated(now, |leaf| leaf.newest_root < newest, |leaf| leaf.newest_root == newest)
         }
     };
-    let is_stale = |token: &&Token| token.is_usable(now) && (state.signing..new).contains(&token.newest_root);
-    let stale_tokens = state.tokens.iter().filter(is_stale).cloned().collect();
+    let oldest_pin = state.oldest_pin();
+    let next_pin = state.roots.last().map_or(oldest_pin, Root::oldest_pin);
+    let is_older = |token: &&Token| {
+        step != RotationStep::Drop && token.is_usable(now) && (oldest_pin..new).contains(&token.newest_root)
+    };
+    let (older_tokens, stale_tokens) =
+        state.tokens.iter().filter(is_older).cloned().partition(|token| token.newest_root >= next_pin);
     let on_old_root = state.unmigrated(now, |leaf| leaf.root <= old, |leaf| leaf.root > old);
-    Rotation { step, old, new, on_old_root, without_new_root, stale_tokens }
+    Rotation { step, old, new, on_old_root, without_new_root, older_tokens, stale_tokens }
 }

@@ -143,6 +143,7 @@ impl Authority {
                 live_leaves: state.leaves.iter().filter(is_of_root).count(),
             });
         }
+        let oldest_pin = state.oldest_pin();
         let latest = state.latest_of_machines();
         let is_away = |leaf: &&Leaf| {
             let is_latest = leaf.machine().is_some_and(|machine| latest[&machine].serial == leaf.serial);
@@ -159,7 +160,7 @@ impl Authority {
             usable_tokens: state
                 .tokens
                 .iter()
-                .filter(|token| token.is_usable(now) && token.newest_root >= state.signing)
+                .filter(|token| token.is_usable(now) && token.newest_root >= oldest_pin)
                 .count(),
             copy: self.copy_status(&state)?.filter(|_| self.replica_note().is_none()),
             stale_exports: self.stale_exports(&state),

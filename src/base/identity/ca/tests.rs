@@ -2,6 +2,7 @@
 
 mod copies;
 mod machines;
+mod pins;
 mod replicas;
 
 use std::{
@@ -665,7 +666,7 @@ fn the_secret_of_a_token_is_in_no_file_and_no_debug_output() {
 }
 
 #[test]
-fn a_token_created_during_rotation_pins_both_roots_and_an_older_one_is_reported_stale() {
+fn a_token_created_during_rotation_pins_both_roots_and_an_older_one_is_reported() {
     let dir = CaDirectory::new();
     let authority = dir.init();
     authority.create_token(&identity("api"), HOUR, start()).unwrap();
@@ -673,8 +674,8 @@ fn a_token_created_during_rotation_pins_both_roots_and_an_older_one_is_reported_
     let (bearer, _) = authority.create_token(&identity("api"), HOUR, start()).unwrap();
     assert_eq!(bearer.pins().len(), 2);
     assert_eq!(bearer.reveal().parse::<JoinToken>().unwrap(), bearer);
-    assert_eq!(authority.rotation(start()).unwrap().stale_tokens.len(), 1);
-    assert_eq!(authority.rotation(start() + HOUR).unwrap().stale_tokens, []);
+    assert_eq!(authority.rotation(start()).unwrap().older_tokens.len(), 1);
+    assert_eq!(authority.rotation(start() + HOUR).unwrap().older_tokens, []);
 }
 
 #[test]

@@ -15,7 +15,7 @@ use super::{
     Stamp,
     authority::{Authority, MINUTE, YEAR, check_lifetime},
     error::{CaError, TokenError},
-    state::{CaState, Invitation, Token},
+    state::{Invitation, Token},
 };
 use crate::{
     names::{Fingerprint, TokenId, from_hex},
@@ -37,7 +37,8 @@ impl JoinToken {
         self.id
     }
 
-    /// Fingerprints of the trusted roots, one or two. One of them must have signed the authority's certificate.
+    /// Fingerprints of the trusted roots, one or two. One of them, or a successor, must have signed the authority's
+    /// certificate.
     pub fn pins(&self) -> &[Fingerprint] {
         &self.pins
     }
@@ -76,13 +77,13 @@ impl Token {
         self.spent_at.is_none() && self.revoked_at.is_none() && self.expires_at > now
     }
 
-    /// Its state in a word, while the root of the generation `signing` signs.
-    fn state(&self, signing: u32, now: Stamp) -> &'static str {
+    /// Its state in a word, while tokens count from the root of the generation `oldest_pin` on.
+    fn state(&self, oldest_pin: u32, now: Stamp) -> &'static str {
         match (self.revoked_at, self.spent_at) {
             (Some(_), _) => "revoked",
             (None, Some(_)) => "used",
             (None, None) if !self.is_usable(now) => "expired",
-            (None, None) if self.newest_root < signing => "outdated",
+            (None, None) if self.newest_root < oldest_pin => "outdated",
             (None, None) => "usable",
         }
     }
@@ -168,13 +169,14 @@ impl Authority {
     }
 
     /// Like [`Authority::tokens`], each with its state: `usable`, `used`, `revoked`, `expired`, or `outdated` after a
-    /// rotation of the root.
+    /// rotation of the root by release 0.5.
     ///
     /// # Errors
     /// As [`Authority::open`].
     pub fn token_states(&self, now: SystemTime) -> Result<Vec<(&'static str, Token)>, CaError> {
-        let CaState { tokens, signing, .. } = self.state()?;
-        Ok(tokens.into_iter().map(|token| (token.state(signing, now.into()), token)).collect())
+        let state = self.state()?;
+        let oldest_pin = state.oldest_pin();
+        Ok(state.tokens.into_iter().map(|token| (token.state(oldest_pin, now.into()), token)).collect())
     }
 
     /// Makes a token unusable. Returns whether it existed.

@@ -19,7 +19,7 @@ use crate::{
     joining::Explanation,
     protocol::{
         BUNDLE_PATH, BundleResponse, CERTIFICATES_PATH, IN_USE_PARAM, JOIN_PATH, LAST_KNOWN_QUERY,
-        MAX_REQUEST, PODS_PATH, RECORD_FIELD, SigningRequest, SigningResponse,
+        MAX_REQUEST, PODS_PATH, RECORD_FIELD, ROOTS_PATH, SigningRequest, SigningResponse,
     },
     schedule::is_overdue,
     with_cause,
@@ -30,6 +30,7 @@ use outrigger_identity::{
 };
 use outrigger_rt::clock;
 use outrigger_telemetry::metrics::{CaRequest, CaResult};
+use outrigger_trust::Lineage;
 
 /// Minimum lifetime that an authority signs.
 const MIN_TTL: Duration = Duration::from_secs(60);
@@ -102,6 +103,10 @@ pub(super) async fn handle(
         (&Method::POST, PODS_PATH) => {
             kind = CaRequest::Join;
             pod::handle(shared, source, request).await
+        }
+        (&Method::GET, ROOTS_PATH) => {
+            kind = CaRequest::Bundle;
+            handle_roots(shared)
         }
         (&Method::GET, BUNDLE_PATH) => {
             kind = CaRequest::Bundle;
@@ -252,6 +257,14 @@ async fn renew(
 fn log_signed(Signed { leaf, .. }: &Signed) {
     let node = leaf.node.as_ref().map_or("-", |node| node.as_str());
     tracing::info!(identity = %leaf.identity, node, serial = %leaf.serial, until = %leaf.not_after, "certificate signed");
+}
+
+fn handle_roots(shared: &CaServerState) -> Result<Bytes, CaRejection> {
+    let held = shared.trust.held();
+    if held.is_empty() {
+        return Err(CaRejection::unavailable("it has no record of trust yet"));
+    }
+    json(&Lineage::of(held.record()))
 }
 
 async fn handle_bundle(

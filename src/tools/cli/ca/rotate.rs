@@ -18,8 +18,7 @@ pub(crate) struct RotateArgs {
     /// Perform the next step of the rotation instead of only showing it
     #[arg(long)]
     pub(super) yes: bool,
-    /// Perform the step even if some certificates or sidecars are not ready, if it invalidates join tokens, or if the store
-    /// cannot be read
+    /// Perform the step even if some certificates or sidecars are not ready, or if the store cannot be read
     #[arg(long)]
     force: bool,
 }
@@ -76,6 +75,7 @@ fn format_plan(rotation: &Rotation, force: Force) -> String {
     if rotation.step == RotationStep::Drop {
         list(&rotation.on_old_root, format!("of root {old} not yet reissued with root {new}"));
     }
+    text.push_str(&older_tokens(rotation));
     text.push_str(&stale_tokens(rotation, ENDANGERED));
     let is_blocked = match rotation.step {
         RotationStep::Trust => false,
@@ -109,11 +109,25 @@ fn format_result(rotation: &Rotation, delivery: Delivery) -> String {
             "distribute the bundle",
         ),
     };
-    let fate = if rotation.step == RotationStep::Trust { ENDANGERED } else { "no longer usable" };
-    format!("{done}\n{}{}", stale_tokens(rotation, fate), delivery.advice(by_sidecars, by_hand))
+    let tokens = older_tokens(rotation) + &stale_tokens(rotation, "no longer usable");
+    format!("{done}\n{tokens}{}", delivery.advice(by_sidecars, by_hand))
 }
 
-/// Lists the tokens that the second step ends; empty if there are none.
+/// Lists the tokens that outlast the rotation; empty if there are none.
+fn older_tokens(Rotation { older_tokens, old, new, .. }: &Rotation) -> String {
+    if older_tokens.is_empty() {
+        return String::new();
+    }
+    format!(
+        "{} from before root {new} will stay usable:{}\n\
+         Replace one only if machines of release 0.5 join with it, which cannot after step 2, or if somebody else may have\n\
+         the key of root {old}, as from a removed server: that key lets its holder pose as a server to those who join.\n",
+        counted(older_tokens.len(), "join token"),
+        format_tokens(older_tokens)
+    )
+}
+
+/// Lists the tokens that the second step ends, because release 0.5 has taken the first; empty if there are none.
 fn stale_tokens(Rotation { stale_tokens, old, .. }: &Rotation, fate: &str) -> String {
     if stale_tokens.is_empty() {
         return String::new();

@@ -222,7 +222,7 @@ pub(super) async fn is_served_by_authority(mesh: &Mesh, party: Party, route: &st
     let (csr, time) = (KeyRequest::naming(Some(&identity)).expect("a key").request, now_ms() / 1000);
     let token = format!("ort1.{}.{}.{}", "0".repeat(16), "0".repeat(64), "0".repeat(64));
     let body = match route {
-        "GET /v1/bundle" => String::new(),
+        "GET /v1/bundle" | "GET /v1/roots" => String::new(),
         "POST /v1/certificates" => json!({ "csr": csr }).to_string(),
         "POST /v1/join" => {
             json!({ "token": token, "csr": csr, "node": "new", "if_name_is_taken": "rename", "attempt": "1", "time": time }).to_string()

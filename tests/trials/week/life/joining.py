@@ -30,7 +30,7 @@ def add(world: World, *services: str, but: Machine | None = None) -> list[Machin
     """Any server `but` this one invites a new machine for each of `services`. Waits until all are ready."""
     server = world.a_server(but)
     machines = [world.new_machine(service) for service in services]
-    # An invitation that is made twice would stay usable, and block a rotation of the root.
+    # An invitation that is made twice would stay usable.
     until_store_works(world, [server])
 
     def join(machine: Machine) -> None:

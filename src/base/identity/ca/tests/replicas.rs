@@ -165,12 +165,11 @@ fn two_rotations_at_once_become_one_that_any_replica_continues() {
     let token = invite(&replicas[0], 1);
     replicas[1].rotate(Force::No, start()).unwrap();
     for (at, step) in [(0, RotationStep::Trust), (1, RotationStep::Reissue), (0, RotationStep::Drop)] {
-        // The invitation would hold up the second step.
-        assert_eq!(replicas[at].rotate(Force::Yes, start()).unwrap().step, step);
+        assert_eq!(replicas[at].rotate(Force::No, start()).unwrap().step, step);
         shared.settle(&replicas, start());
     }
     assert_eq!(replicas[1].issue(&spec("web", "a"), start()).unwrap().signed.leaf.root, 2);
-    assert_eq!(refusal(&replicas[1], &candidate(&token, "a"), start()), TokenError::OldRoot);
+    assert_eq!(replicas[1].admit(&candidate(&token, "b"), start()).unwrap().signed.leaf.root, 2);
     assert!(!dirs[1].file("root-1.key").exists());
 }
 
