@@ -1,6 +1,6 @@
 //! Reads the identity and the validity of a certificate, once per handshake. `trust.rs` verifies the certificate.
 
-use std::{str::FromStr, time::SystemTime};
+use std::{fmt, str::FromStr, time::SystemTime};
 
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use data_encoding::HEXLOWER;
@@ -11,7 +11,7 @@ use x509_parser::{
     prelude::FromDer,
 };
 
-use crate::names::{MachineId, NodeName};
+use crate::names::{MachineId, NodeName, TokenId};
 use outrigger_types::{IdentityError, SpiffeId, TrustDomain};
 
 /// Reason why a certificate has no identity.
@@ -44,13 +44,47 @@ pub struct CertificateInfo {
     pub not_after: SystemTime,
     /// The machine of its holder, if the built-in authority has named one.
     pub machine: Option<MachineId>,
-    /// The name of that machine.
+    /// The name of its holder, if the built-in authority has given one.
     pub node: Option<NodeName>,
+    /// Set if its holder is a disposable member.
+    pub disposable: Option<Disposable>,
+}
+
+/// What the certificate of a disposable member says. Its text is `disposable[ INVITATION[ first]]`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Disposable {
+    /// What has admitted its machine; `None` for a pod.
+    pub invitation: Option<TokenId>,
+    /// Whether it is the first certificate of a machine, and so the only one on its disk.
+    pub is_first: bool,
+}
+
+impl fmt::Display for Disposable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.invitation {
+            Some(id) if self.is_first => write!(f, "disposable {id} first"),
+            Some(id) => write!(f, "disposable {id}"),
+            None => f.write_str("disposable"),
+        }
+    }
+}
+
+impl FromStr for Disposable {
+    type Err = CertificateError;
+
+    fn from_str(text: &str) -> Result<Self, CertificateError> {
+        let mut words = text.split(' ');
+        words.next().filter(|word| *word == "disposable").ok_or(CertificateError::Malformed)?;
+        let invitation = words.next().map(str::parse).transpose().map_err(|_| CertificateError::Malformed)?;
+        Ok(Self { invitation, is_first: words.next() == Some("first") })
+    }
 }
 
 /// Attributes of the subject: `uid` (RFC 4519 §2.39) has the machine, and `host` (RFC 4524 §2.9) its name.
-pub(super) const MACHINE_ATTRIBUTE: [u64; 7] = [0, 9, 2342, 19_200_300, 100, 1, 1];
-pub(super) const NODE_ATTRIBUTE: [u64; 7] = [0, 9, 2342, 19_200_300, 100, 1, 9];
+pub(super) const MACHINE_ATTRIBUTE: &[u64] = &[0, 9, 2342, 19_200_300, 100, 1, 1];
+pub(super) const NODE_ATTRIBUTE: &[u64] = &[0, 9, 2342, 19_200_300, 100, 1, 9];
+/// `ou` (RFC 4519 §2.20) has the text of [`Disposable`].
+pub(super) const DISPOSABLE_ATTRIBUTE: &[u64] = &[2, 5, 4, 11];
 
 impl CertificateInfo {
     /// Reads a leaf certificate. Checks only the names and dates.
@@ -70,7 +104,13 @@ impl CertificateInfo {
             not_after: certificate.validity().not_after.to_datetime().into(),
             machine: attribute(&certificate, MACHINE_ATTRIBUTE),
             node: attribute(&certificate, NODE_ATTRIBUTE),
+            disposable: attribute(&certificate, DISPOSABLE_ATTRIBUTE),
         })
+    }
+
+    /// Whether its key must stay off the disk, so that a copy of its holder's files cannot do what the holder can.
+    pub fn is_only_for_memory(&self) -> bool {
+        self.machine.is_some() && self.disposable.is_some_and(|disposable| !disposable.is_first)
     }
 
     /// Returns the facts with the service name that the identity has in `domain`.
@@ -87,12 +127,10 @@ pub fn is_signed_by_root(root: &CertificateDer<'_>, message: &[u8], signature: &
     })
 }
 
-pub(super) fn attribute<T: FromStr, const N: usize>(
-    certificate: &X509Certificate<'_>,
-    kind: [u64; N],
-) -> Option<T> {
+pub(super) fn attribute<T: FromStr>(certificate: &X509Certificate<'_>, kind: &[u64]) -> Option<T> {
     let mut attributes = certificate.subject().iter_attributes();
-    let found = attributes.find(|found| found.attr_type().iter().is_some_and(|arcs| arcs.eq(kind)))?;
+    let found = attributes
+        .find(|found| found.attr_type().iter().is_some_and(|arcs| arcs.eq(kind.iter().copied())))?;
     found.as_str().ok()?.parse().ok()
 }
 

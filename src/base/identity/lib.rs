@@ -35,7 +35,7 @@ mod verify;
 mod wording;
 
 pub use bounded_file::{FileError, exposed_secrets};
-pub use certificate::{CertificateError, CertificateInfo, is_signed_by_root};
+pub use certificate::{CertificateError, CertificateInfo, Disposable, is_signed_by_root};
 pub use certificate_dir::CertificateDir;
 pub use crypto::{RandomError, random_bytes, sha256};
 pub use encoded::{EncodedError, PemPart, certificate_pem, certificates as parse_certificates};

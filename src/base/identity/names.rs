@@ -118,7 +118,7 @@ const MACHINE_MARK: [u8; 4] = *b"mach";
 
 /// ID of a join token; not a secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct TokenId([u8; 8]);
+pub struct TokenId(pub(super) [u8; 8]);
 
 impl TokenId {
     pub(super) fn random() -> Result<Self, RandomError> {

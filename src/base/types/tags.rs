@@ -33,6 +33,9 @@ pub const TRUST_TAG: &str = "outrigger.trust";
 /// Tag with which a sidecar announces why its certificate is not valid, while that is so.
 pub const CERTIFICATE_TAG: &str = "outrigger.cert";
 
+/// Tag of a disposable member. Its value means nothing.
+pub const DISPOSABLE_TAG: &str = "outrigger.disposable";
+
 /// Tag with the port or the address of a member's metrics, or `none`. Without it, they are at [`usual_metrics_address`].
 pub const METRICS_TAG: &str = "outrigger.metrics";
 

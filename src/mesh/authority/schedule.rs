@@ -38,6 +38,10 @@ pub fn validity_period(facts: &CertificateInfo) -> (SystemTime, Duration) {
 /// Returns when to renew a certificate. `jitter` is a random number from 0 to 1.
 pub fn renew_at(facts: &CertificateInfo, jitter: f64) -> SystemTime {
     let (from, lifetime) = validity_period(facts);
+    // It lasts only minutes, so its holder would not outlive the servers.
+    if facts.disposable.is_some_and(|disposable| disposable.is_first) {
+        return facts.not_before;
+    }
     from + lifetime.mul_f64(RENEWAL_SHARE + JITTER * jitter.clamp(0.0, 1.0))
 }
 
@@ -77,6 +81,7 @@ mod tests {
         CertificateInfo {
             machine: None,
             node: None,
+            disposable: None,
             id: "spiffe://mesh.local/service/web".parse().unwrap(),
             serial: String::new(),
             not_before,

@@ -22,7 +22,7 @@ pub fn register_mesh(handlers: &mut Handlers, mesh: Option<Handle>, state: Arc<P
         let state = Arc::clone(&state);
         async move {
             let view = require_mesh(Option::as_ref(&mesh))?.proved_view().await;
-            Ok(scrape_targets(&view, &state.running().absent_targets))
+            Ok(scrape_targets(&view, state.running().absent_targets.as_deref()))
         }
     });
     handlers.keyring.register(mesh, |mesh| Ok(key_list(&require_mesh(mesh.as_ref())?.keys())));

@@ -12,11 +12,14 @@ pub fn scrape_target(member: &Member) -> Option<ScrapeTarget> {
     Some(target(metrics_address(member.address, facts)?, facts))
 }
 
-/// The members that have proved their service and have not left. Dead and `absent` ones stay, so that their `up` is 0.
-pub(super) fn scrape_targets(view: &MembershipView, absent: &[ScrapeTarget]) -> ScrapeTargets {
+/// The members that have proved their service and have not left. Those that are expected back stay, so that their `up` is 0: a server
+/// has a list of these, `absent`, and any other sidecar takes the dead ones that are not disposable.
+pub(super) fn scrape_targets(view: &MembershipView, absent: Option<&[ScrapeTarget]>) -> ScrapeTargets {
+    let is_expected =
+        |one: &Member| absent.is_none() && one.facts.as_ref().is_some_and(|facts| !facts.is_disposable());
     let is_listed = |one: &Member| {
         (one.is_identified || view.own == Some(one.id))
-            && one.state != MemberState::Left
+            && (one.state.is_live() || (one.state == MemberState::Dead && is_expected(one)))
             && !view.is_replaced(one)
     };
     let mut members: Vec<_> = view.members.iter().filter(|one| is_listed(one)).collect();
@@ -37,7 +40,7 @@ pub(super) fn scrape_targets(view: &MembershipView, absent: &[ScrapeTarget]) -> 
         })
         .collect_map();
     let mut listed: Vec<_> = by_address.into_iter().map(|(address, facts)| target(address, facts)).collect();
-    for machine in absent {
+    for machine in absent.unwrap_or_default() {
         if listed.iter().all(|one| one.targets != machine.targets) {
             listed.push(machine.clone());
         }
@@ -65,7 +68,7 @@ mod tests {
 
     use super::*;
     use outrigger_membership::{AppProtocol, Health, MemberId, Routable};
-    use outrigger_types::{Mono, Tags};
+    use outrigger_types::{DISPOSABLE_TAG, Mono, Tags};
 
     fn member(node: &str, address: &str, state: MemberState, tag: (&str, &str)) -> Member {
         let facts = Facts {
@@ -110,6 +113,7 @@ mod tests {
             member("elsewhere", "10.0.0.3:7946", Alive, (METRICS_TAG, "[fd00::3]:15020")),
             member("claimant", "10.0.0.7:7946", Alive, (METRICS_TAG, "10.0.0.2:9100")),
             member("closed", "10.0.0.4:7946", Alive, (METRICS_TAG, "none")),
+            member("spot", "10.0.0.9:7946", Dead, (DISPOSABLE_TAG, "yes")),
             member("gone", "10.0.0.5:7946", Left, zone),
             Member { is_identified: false, ..member("fake", "10.0.0.6:7946", Alive, zone) },
         ];
@@ -118,10 +122,14 @@ mod tests {
             { "targets": ["10.0.0.1:15120"], "labels": { "service": "api", "node": "offset", "zone": "a" } },
             { "targets": ["10.0.0.2:9100"], "labels": { "service": "api", "node": "lost" } },
             { "targets": ["[fd00::3]:15020"], "labels": { "service": "api", "node": "elsewhere" } },
-            { "targets": ["10.0.0.8:15020"], "labels": { "service": "api", "node": "absent", "zone": "a" } },
         ]);
+        assert_eq!(json!(scrape_targets(&view, None)), expected);
+
+        // A server knows by its list which of the dead are expected back.
+        let view = MembershipView { members: view.members[..4].to_vec(), ..MembershipView::default() };
+        let listed = json!({ "targets": ["10.0.0.8:15020"], "labels": { "service": "api", "node": "absent", "zone": "a" } });
         let absent = ["10.0.0.1:8046", "10.0.0.8:7946"]
             .map(|address| scrape_target(&member("absent", address, Dead, zone)).unwrap());
-        assert_eq!(json!(scrape_targets(&view, &absent)), expected);
+        assert_eq!(json!(scrape_targets(&view, Some(&absent))), json!([expected[0], expected[2], listed]));
     }
 }

@@ -30,8 +30,8 @@ use outrigger_process::{
 use outrigger_rt::{Phase, clock};
 use outrigger_snapshot::{AnnouncedPorts, Protocol, Redirection, SnapshotCell};
 use outrigger_types::{
-    ADDRESS_TAGS, ALL_FEATURES, ALT_ADDRESS, BASIC_FEATURES, CERTIFICATE_TAG, EndpointAddress, FEATURES,
-    METRICS_TAG, Mono, PORTS_TAG, usual_metrics_address,
+    ADDRESS_TAGS, ALL_FEATURES, ALT_ADDRESS, BASIC_FEATURES, CERTIFICATE_TAG, DISPOSABLE_TAG,
+    EndpointAddress, FEATURES, METRICS_TAG, Mono, PORTS_TAG, usual_metrics_address,
 };
 
 /// Interval at which the announced facts are updated.
@@ -235,11 +235,19 @@ impl FactSources {
             Some((FEATURES, features.as_str())),
             ports.as_deref().map(|ports| (PORTS_TAG, ports)),
             metrics.as_deref().map(|at| (METRICS_TAG, at)),
+            self.identity
+                .as_ref()
+                .filter(|identity| identity.is_disposable())
+                .map(|_| (DISPOSABLE_TAG, "yes")),
         ];
         let announced = |own_tags: &[Option<_>]| {
             announced_tags(&local.tags, &own_tags.iter().flatten().copied().collect::<Vec<_>>())
         };
         let mut tags = announced(&own_tags);
+        if !tags.contains_all(&local.tags) {
+            // The user's tags come first; gossip then remembers this member for a day.
+            tags = announced(&own_tags[..6]);
+        }
         if !tags.contains_all(&local.tags) {
             // The user's tags come first; Prometheus then looks for the metrics at the usual address.
             tags = announced(&own_tags[..5]);

@@ -17,8 +17,8 @@ use outrigger_authority::{
     joining::{LOOKUP_TIMEOUT, resolve},
 };
 use outrigger_identity::{
-    Builtin, CertificateDir, CertificateStatus, IdentityParams, MachineKey, Material, MaterialError, MeshTls,
-    PemFiles, PodVolume,
+    Builtin, CertificateDir, CertificateInfo, CertificateStatus, IdentityParams, MachineKey, Material,
+    MaterialError, MeshTls, PemFiles, PodVolume,
     ca::{Authority, CaError, Fingerprint, JoinToken, NodeName, Terms, TokenId},
     certificate_pem, parse_certificates,
 };
@@ -202,6 +202,14 @@ impl CertificateFetcher {
 
     /// Writes the certificate to disk for the next start. A full disk does not stop the sidecar.
     async fn persist(&self, files: &PemFiles) {
+        let chain = parse_certificates(&files.chain).unwrap_or_default();
+        if chain
+            .first()
+            .and_then(|own| CertificateInfo::read(own).ok())
+            .is_some_and(|own| own.is_only_for_memory())
+        {
+            return;
+        }
         let (dir, files) = (self.dir.clone(), files.clone());
         let written = outrigger_rt::spawn_blocking(move || dir.write(&files)).await;
         if let Ok(Err(error)) = written {
@@ -286,7 +294,9 @@ impl CertificateFetcher {
         }
         let source = self.remote().await.map_err(Failure::Other)?;
         source.certificate(Credential::Machine(&mesh.material()), request).await.map_err(|error| {
-            if error.is_refused() {
+            if error.is_refused() && mesh.material().leaf.info.disposable.is_some() {
+                Failure::Refused(format!("{error}; {ENDED}"))
+            } else if error.is_refused() {
                 Failure::Refused(format!(
                     "{error}; this machine may have been off for longer than `mtls.ca.renew_after_expiry` of the servers. If that \
                      lasts, run the line of `outrigger invite` here, or set `token_file`"
@@ -424,4 +434,6 @@ enum Failure {
     Other(String),
 }
 
+const ENDED: &str = "this was a disposable member, which ends five minutes after its sidecar has stopped; run the line of \
+    `outrigger invite` here again";
 const BANNED: &str = "this machine was removed from the mesh, or its certificate was revoked; only a new invitation brings it back";

@@ -6,7 +6,8 @@ use tokio::sync::oneshot;
 
 use super::{
     announcement::{self, Announcement},
-    copy, machines,
+    copy,
+    machines::MachineList,
     removal::is_running,
     replica::{BATCH, Replica, with_authority},
     signer::Signer,
@@ -64,11 +65,18 @@ impl Hosted {
             orders.server_list.get_or_init(|| store.server_services().list());
         }
         // Only where every server can remove a machine, which is how an absence is ended.
-        let embedded = store.filter(|store| location.is_replicated && store.embedded().is_some());
-        if let Some((store, members)) = embedded.cloned().zip(members.clone()) {
-            let following =
-                machines::follow(store, members, signer.trust().clone(), Arc::clone(&process.state));
-            process.spawn_until(Phase::Stopped, "list of machines", following);
+        if let Some((replica, members)) = replica.as_ref().zip(members.clone())
+            && let Some(store) = store.filter(|store| store.embedded().is_some())
+        {
+            let list = MachineList {
+                store: store.clone(),
+                authority: Arc::clone(&authority),
+                members,
+                trust: signer.trust().clone(),
+                state: Arc::clone(&process.state),
+                gone: Arc::clone(&replica.gone),
+            };
+            process.spawn_until(Phase::Stopped, "list of machines", list.follow());
         }
         if replica.is_none() {
             copy::start(Arc::clone(&authority), store, process);
@@ -244,6 +252,18 @@ impl AuthorityTask {
         status.voters.iter().map(|voter| (voter.node.clone(), is_running(voter, &view))).collect()
     }
 
+    /// For [`ReplicaNote::older`].
+    fn older_servers(&self) -> Vec<String> {
+        let status = self.store().map(EmbeddedStore::status).unwrap_or_default();
+        let view = self.members.as_ref().map(Handle::view).unwrap_or_default();
+        let is_current = |id: &str| {
+            let member = view.members.iter().find(|member| member.id.to_string() == id);
+            member.and_then(|member| member.facts.as_ref()).is_some_and(|facts| facts.knows_release_0_6())
+        };
+        let replicas = status.voters.into_iter().chain(status.standbys);
+        replicas.filter(|replica| !is_current(&replica.id)).map(|replica| replica.node).collect()
+    }
+
     async fn sync(&mut self) -> Result<(), String> {
         let (Some(replica), Some(metrics)) = (&mut self.replica, &self.metrics) else { return Ok(()) };
         // First: only a read that begins after a request answers it.
@@ -275,6 +295,7 @@ impl AuthorityTask {
             servers: self.servers(),
             answered: self.answered,
             voters: self.voters(),
+            older: self.older_servers(),
         });
         if result.is_ok() {
             self.list_services();

@@ -107,6 +107,11 @@ impl Identity {
         }
     }
 
+    /// Whether its certificate is that of a disposable member.
+    pub fn is_disposable(&self) -> bool {
+        self.mesh.material().leaf.info.disposable.is_some()
+    }
+
     /// [`Self::invalidity`] for people.
     pub fn invalid_reason(&self, now: SystemTime) -> Option<String> {
         let material = self.mesh.material();

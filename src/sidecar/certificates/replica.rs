@@ -1,13 +1,14 @@
 //! Keeps the directory of a replicated authority equal to the records in the store. `identity::ca` defines the records and
 //! how they merge.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
 use outrigger_authority::NotAdmitted;
 use outrigger_identity::ca::{
-    Admitted, Authority, CaError, Candidate, PodCandidate, RECORDS_PREFIX, Record, Signed, Version,
+    Admitted, Authority, CaError, Candidate, Forgetting, Holder, PodCandidate, RECORDS_PREFIX, Record,
+    Signed, Stamp, Version,
 };
 use outrigger_rt::clock;
 use outrigger_store::{
@@ -18,7 +19,7 @@ use outrigger_store_core::{
     key::{Key, KeyError, Revision},
     outcome::CommandResult,
 };
-use outrigger_types::{Mono, error_chain};
+use outrigger_types::{Live, Mono, error_chain};
 
 /// This server's replica.
 pub(super) struct Replica {
@@ -37,7 +38,14 @@ pub(super) struct Replica {
     merged: Option<Version>,
     /// Identifies the last state that has reached the store.
     pub(super) stored: String,
+    /// The disposable members whose records this server removes from the store.
+    pub(super) gone: Gone,
+    /// When the store last had all that the directory had.
+    agreed_at: Option<Stamp>,
 }
+
+/// Written by the task that keeps the list of machines.
+pub(super) type Gone = Arc<Live<BTreeSet<Holder>>>;
 
 /// Why the directory and the store may differ.
 #[derive(Debug, thiserror::Error)]
@@ -78,7 +86,13 @@ impl Replica {
             next_own_copy: Mono::ZERO,
             next_notice: None,
             merged: None,
+            gone: Arc::new(Live::new(Arc::default())),
+            agreed_at: None,
         }
+    }
+
+    fn forgetting(&self) -> Forgetting {
+        Forgetting { gone: self.gone.load(), agreed_at: self.agreed_at.unwrap_or(clock::wall().into()) }
     }
 
     /// The records as of the last [`Replica::sync`].
@@ -105,8 +119,10 @@ impl Replica {
         }
         self.next_own_copy = clock::now().after(OWN_COPY_INTERVAL);
         let records = self.scan(Level::Eventual).await?;
-        with_authority(&self.authority, move |authority| authority.merge(&records, clock::wall()).map(drop))
-            .await
+        let forgetting = self.forgetting();
+        let merging =
+            move |authority: &Authority| authority.merge_and_forget(&records, &forgetting, clock::wall());
+        with_authority(&self.authority, merging).await.map(drop)
     }
 
     async fn exchange(&mut self) -> Result<(), SyncError> {
@@ -122,12 +138,15 @@ impl Replica {
                 store.derive_server_list();
             }
             let (records, last) = (Arc::clone(&self.records), self.merged);
+            let (forgetting, began) = (self.forgetting(), clock::wall().into());
             let merging = with_authority(&self.authority, move |authority| {
                 // Read first, so that a later change leads to another merge.
                 let version = Some(authority.version()?);
                 Ok((
                     version,
-                    (version != last).then(|| authority.merge(&records, clock::wall())).transpose()?,
+                    (version != last)
+                        .then(|| authority.merge_and_forget(&records, &forgetting, clock::wall()))
+                        .transpose()?,
                 ))
             });
             let (version, Some(mut merged)) = merging.await? else { return Ok(()) };
@@ -141,7 +160,7 @@ impl Replica {
             let operations = merged.put.into_iter().map(put_record).chain(removals);
             let operations = operations.collect::<Result<Vec<_>, KeyError>>()?;
             if self.write(&operations).await? {
-                (self.merged, self.stored) = (version, merged.digest);
+                (self.merged, self.stored, self.agreed_at) = (version, merged.digest, Some(began));
                 return Ok(());
             }
         }

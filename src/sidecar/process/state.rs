@@ -126,8 +126,8 @@ pub struct Running {
     pub pods_outside: Vec<String>,
     /// Sorted by name. Only servers know them.
     pub absent_machines: Arc<[AbsentMachine]>,
-    /// Where the metrics of those were, and of machines that may yet turn out to be absent.
-    pub absent_targets: Arc<[ScrapeTarget]>,
+    /// Where the metrics of those were, and of machines that may yet turn out to be absent. `None` except on servers.
+    pub absent_targets: Option<Arc<[ScrapeTarget]>>,
     /// The certificate files for TLS with parties outside of the mesh.
     pub certificate_files: Arc<[CertificateFiles]>,
     /// The shared configuration.
@@ -161,7 +161,7 @@ pub struct CaptureState {
     pub conflicts_with_firewall: bool,
 }
 
-/// A machine that takes no part in the mesh, although it has neither left nor been removed.
+/// A lasting machine that takes no part in the mesh, although it has not been removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AbsentMachine {
@@ -173,6 +173,10 @@ pub struct AbsentMachine {
     pub address: String,
     /// When a server first missed it, in seconds since 1970.
     pub since: u64,
+    /// The ID of the invitation with which it has joined; empty if that is not known.
+    pub invitation: String,
+    /// Whether it is a server.
+    pub is_server: bool,
 }
 
 /// Certificate files that are used together.
@@ -232,7 +236,7 @@ impl ProcessState {
             kubernetes_problems: Vec::new(),
             pods_outside: Vec::new(),
             absent_machines: Arc::default(),
-            absent_targets: Arc::default(),
+            absent_targets: None,
             certificate_files: Arc::default(),
             shared: Arc::new(shared),
             changes: Arc::default(),

@@ -1,11 +1,13 @@
-//! `outrigger invite`: creates, lists and revokes invitations, in the authority's directory on this server.
+//! `outrigger invite`: creates, lists, converts and revokes invitations, in the authority's directory on this server.
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use serde::Serialize;
 
 use super::{
-    SERVER_SERVICE, machine,
+    SERVER_SERVICE,
+    disposable::{check_servers, make_disposable, pattern},
+    machine,
     setup::{read_configuration, write_line},
 };
 use crate::replication::{in_step_with_store, revoke_token};
@@ -36,21 +38,25 @@ use outrigger_types::counted;
                   read the store, 8 the invitation is revoked on this server, but not yet on the others.\n\n\
                         Examples:\n  \
                         outrigger invite web\n  \
-                        outrigger invite web --uses 500 --ttl 90d --out web.token\n  \
+                        outrigger invite web --disposable --ttl 1y --out web.token\n  \
                         outrigger invite --server\n  \
                         outrigger invite --list\n  \
+                        outrigger invite --make-disposable 5f1c0a9e7b3d2c48\n  \
                         outrigger invite --revoke 5f1c0a9e7b3d2c48"
 )]
 pub struct InviteArgs {
     /// The service that the machine becomes an instance of. Default with --server: mesh-server
-    #[arg(required_unless_present_any = ["server", "list", "revoke"], value_parser = machine::name)]
+    #[arg(required_unless_present_any = ["server", "list", "revoke", "make_disposable"], value_parser = machine::name)]
     service: Option<String>,
     /// The machine also becomes a server, with a replica of the store and of the certificate authority
     #[arg(long)]
     server: bool,
-    /// Number of machines that can join with the token
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
-    uses: u32,
+    /// The machines come and go, as in an autoscaling group: each is forgotten five minutes after it has stopped
+    #[arg(long, conflicts_with_all = ["server", "list", "revoke"])]
+    disposable: bool,
+    /// Number of machines that can join with the token. Default: 1; with --disposable, any number
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    uses: Option<u32>,
     /// Lifetime of the token: 1m to 1y
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
     ttl: Duration,
@@ -66,6 +72,13 @@ pub struct InviteArgs {
     /// Revoke the invitation with this ID. Machines that have joined with it stay members
     #[arg(long, value_name = "ID", conflicts_with_all = ["service", "server", "uses", "ttl", "out"])]
     revoke: Option<String>,
+    /// Make the invitation with this ID disposable, and the machines that have joined with it. This cannot be undone
+    #[arg(long, value_name = "ID", conflicts_with_all = ["service", "server", "disposable", "uses", "ttl", "out", "list", "output", "revoke"])]
+    make_disposable: Option<String>,
+    /// With --make-disposable: also these machines of its service, if they have joined before release 0.6, which did not record
+    /// their invitation. Separated by commas; a last * stands for any text
+    #[arg(long, value_name = "NAMES", requires = "make_disposable", value_delimiter = ',', value_parser = pattern)]
+    earlier: Vec<String>,
     /// The --dir of `init` or `join` on this machine
     #[arg(long, value_name = "DIR", env = DIR_VARIABLE)]
     dir: Option<PathBuf>,
@@ -87,8 +100,11 @@ pub fn invite(args: &InviteArgs) -> Result<(), Failure> {
             .with_hint("run this on a server: the machine of `outrigger init`, or one that was invited with --server"));
     };
     let authority = Authority::open(&hosted.dir, &MasterKey::read(&hosted.key_file)?)?;
+    if let Some(id) = &args.make_disposable {
+        return make_disposable(&authority, parse_id(id)?, &args.earlier);
+    }
     match &args.revoke {
-        Some(id) => revoke(&authority, id),
+        Some(id) => revoke(&authority, parse_id(id)?),
         None if args.list => in_step_with_store(&authority, || list(&authority, args.output)),
         // Printed last: whoever has the line may use it at any server.
         None => in_step_with_store(&authority, || create(args, &config, hosted, &authority))
@@ -107,6 +123,9 @@ fn create(
         return Err(Failure::new(exit::CONFLICT, "the certificate authority of this mesh is not replicated")
             .with_hint("set `mtls.ca.authority.replicated: true` here, and restart the sidecar"));
     }
+    if args.disposable {
+        check_servers(authority)?;
+    }
     let is_other = |file: &&PathBuf| {
         std::fs::read(file).is_ok_and(|text| !text.is_empty() && !text.starts_with(b"ort1."))
     };
@@ -121,7 +140,8 @@ fn create(
     let servers = if servers.contains('[') { format!("'{servers}'") } else { servers };
     let service = args.service.as_deref().unwrap_or(SERVER_SERVICE);
     let identity = authority.trust_domain().service(service).map_err(Failure::failed)?;
-    let invitation = Invitation { uses: args.uses, used: 0, is_server: args.server };
+    let uses = args.uses.unwrap_or(if args.disposable { Invitation::UNLIMITED } else { 1 });
+    let invitation = Invitation { uses, used: 0, is_server: args.server, is_disposable: args.disposable };
     let (bearer, Token { id, expires_at, .. }) =
         authority.invite(&identity, invitation, args.ttl, clock::wall())?;
     let token = match &args.out {
@@ -133,7 +153,12 @@ fn create(
         }
         None => format!("--token {}", bearer.reveal()),
     };
-    let machines = counted(args.uses, if args.server { "server" } else { "instance" });
+    let machines = match (uses, args.server, args.disposable) {
+        (Invitation::UNLIMITED, _, true) => "any number of disposable instances".to_owned(),
+        (_, _, true) => counted(uses, "disposable instance"),
+        (_, true, false) => counted(uses, "server"),
+        (_, false, false) => counted(uses, "instance"),
+    };
     let app = if args.service.is_some() { ", and add --app with the address of its application" } else { "" };
     note(format!("invitation {id}: {machines} of `{service}`, until {expires_at}"));
     note(format!("run this on the other machine{app}:"));
@@ -171,12 +196,16 @@ fn servers(config: &Config, hosted: &HostedAuthority, authority: &Authority) -> 
 }
 
 /// `text` may also be the whole token.
-fn revoke(authority: &Authority, text: &str) -> Result<(), Failure> {
+fn parse_id(text: &str) -> Result<TokenId, Failure> {
     let id = text.parse::<TokenId>().ok().or_else(|| text.parse::<JoinToken>().ok().map(|token| token.id()));
-    let unknown = || {
-        Failure::new(exit::NOT_FOUND, "no such invitation").with_hint("`outrigger invite --list` has the IDs")
-    };
-    let id = id.ok_or_else(unknown)?;
+    id.ok_or_else(unknown)
+}
+
+fn unknown() -> Failure {
+    Failure::new(exit::NOT_FOUND, "no such invitation").with_hint("`outrigger invite --list` has the IDs")
+}
+
+fn revoke(authority: &Authority, id: TokenId) -> Result<(), Failure> {
     if !revoke_token(authority, id)? {
         return Err(unknown());
     }
@@ -199,6 +228,7 @@ struct InvitationItem {
     id: String,
     service: String,
     server: bool,
+    disposable: bool,
     state: &'static str,
     uses: u32,
     used: u32,
@@ -208,11 +238,12 @@ struct InvitationItem {
 
 fn list(authority: &Authority, output: Output) -> Result<(), Failure> {
     let item = |(state, token): &(&'static str, Token)| {
-        let Invitation { uses, used, is_server } = token.invitation?;
+        let Invitation { uses, used, is_server, is_disposable } = token.invitation?;
         Some(InvitationItem {
             id: token.id.to_string(),
             service: token.identity.service()?.to_owned(),
             server: is_server,
+            disposable: is_disposable,
             state,
             uses,
             used,
@@ -223,11 +254,13 @@ fn list(authority: &Authority, output: Output) -> Result<(), Failure> {
     let list =
         InvitationList { items: authority.token_states(clock::wall())?.iter().filter_map(item).collect() };
     let rows = list.items.iter().map(|item| {
-        let (server, used) =
-            (if item.server { "yes" } else { "no" }, format!("{} of {}", item.used, item.uses));
-        [&*item.id, &item.service, server, item.state, &used, &item.expires_at].map(str::to_owned)
+        let [server, disposable] =
+            [item.server, item.disposable].map(|is_so| if is_so { "yes" } else { "no" });
+        let limit = if item.uses == Invitation::UNLIMITED { "any".to_owned() } else { item.uses.to_string() };
+        let used = format!("{} of {limit}", item.used);
+        [&*item.id, &item.service, server, item.state, &used, &item.expires_at, disposable].map(str::to_owned)
     });
-    let table = format_columns(["ID", "SERVICE", "SERVER", "STATE", "USED", "UNTIL"], rows);
+    let table = format_columns(["ID", "SERVICE", "SERVER", "STATE", "USED", "UNTIL", "DISPOSABLE"], rows);
     output.print(&list.to_json(), |_| table);
     Ok(())
 }

@@ -25,8 +25,9 @@ use outrigger_console::{
     secrets,
 };
 use outrigger_identity::{
-    Builtin, CertificateDir, IdentitySource, MachineKey, Material, PemFiles, ServerAddress,
+    Builtin, CertificateDir, CertificateInfo, IdentitySource, MachineKey, Material, PemFiles, ServerAddress,
     ca::{Authority, Fingerprint, KeyRequest, MasterKey, NameClash, PrivateKeyPem, make_directory},
+    parse_certificates,
 };
 use outrigger_membership::{GossipKey, store_keys};
 use outrigger_rt::{clock, files::Existing};
@@ -128,6 +129,11 @@ pub(super) fn install(
     origin: Origin,
 ) -> Result<Settings, Failure> {
     let Answer { welcome, identity, keys, machine_key } = answer;
+    let chain = parse_certificates(&identity.chain).unwrap_or_default();
+    let certificate = chain.first().and_then(|own| CertificateInfo::read(own).ok());
+    if !machine.is_starting && certificate.is_some_and(|own| own.disposable.is_some()) {
+        note("this member is disposable: it ends unless its sidecar starts within ten minutes");
+    }
     let Welcome { settings, authority, server_services, trust, .. } = welcome;
     let (layout, ip) = (machine.layout(), machine.advertised_ip(first_seed(&settings))?);
     setup.start_writing()?;

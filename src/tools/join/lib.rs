@@ -3,6 +3,7 @@
 
 mod capture;
 mod contact;
+mod disposable;
 mod file;
 mod init;
 mod instance;

@@ -124,7 +124,7 @@ impl Authority {
         let member = candidate.member.as_ref();
         let claim =
             member.map(|member| Fingerprint::of(format!("{} {}", token.id, member.attempt).as_bytes()));
-        let claim = candidate.machine.map(|machine| machine.in_claim(claim)).or(claim);
+        let claim = token.kind().claim(candidate.machine, claim);
         let earlier: Vec<&Leaf> =
             state.leaves.iter().filter(|leaf| member.is_some() && leaf.claim == claim).collect();
         // Once the first certificate is revoked, renewed or has expired, the attempt is over.
@@ -164,9 +164,7 @@ impl Authority {
         }
         let key = csr::public_key(&candidate.request, Some(&identity)).map_err(CaError::Request)?;
         let spec = CertificateSpec { identity, node, ttl: candidate.ttl };
-        let (leaf, certificate) = self.make_leaf(state, &key, &spec, candidate.machine, now)?;
-        // Not seen in use yet: the response may be lost.
-        let leaf = Leaf { unconfirmed: true, claim, ..leaf };
+        let (leaf, certificate) = self.make_first_leaf(state, &key, &spec, claim, now)?;
         state.leaves.push(leaf.clone());
         Ok(Admitted {
             signed: Signed { leaf, certificate, bundle: state.bundle(), crl: state.crl.pem.clone() },

@@ -8,6 +8,7 @@
 //! | `root-N.pem`, `bundle.pem`, `crl.pem` | exported copies from the state; never read back |
 //! | `copy.state` | which copy of the authority was last stored elsewhere (`copy.rs`) |
 //! | `replica.state` | in a replica: what has reached the store, and where the others are (`replica.rs`) |
+//! | `absent.state` | in a replica: the disposable members that its server misses (`gone.rs`) |
 //! | `machine.key` | a copy of the key of its server |
 //! | `removed` | exists once its server was removed from the mesh (`bans.rs`) |
 //! | `lock` | locked by the process that makes a change |
@@ -17,6 +18,7 @@
 //! corrects.
 
 use std::{
+    collections::HashSet,
     fs::{self, Permissions},
     ops::RangeInclusive,
     os::unix::fs::PermissionsExt as _,
@@ -37,7 +39,7 @@ use super::{
 };
 use crate::{
     MachineKey,
-    names::{MachineId, NodeName},
+    names::{MachineId, NodeName, Serial},
 };
 use outrigger_types::{Live, SpiffeId, TrustDomain};
 
@@ -89,6 +91,8 @@ pub struct Authority {
     pub(super) keys: Keys,
     trust_domain: TrustDomain,
     terms: Live<Terms>,
+    /// The certificates of disposable members that the store no longer has, as of the last merge.
+    pub(super) forgotten: Live<HashSet<Serial>>,
     /// The last content of the state file, parsed. Each member's check-in reads it, and it grows with the members.
     parsed: Mutex<Option<(Vec<u8>, CaState)>>,
 }
@@ -164,6 +168,7 @@ impl Authority {
                 keys,
                 trust_domain: trust_domain.clone(),
                 terms,
+                forgotten: Live::new(Arc::default()),
                 parsed: Mutex::default(),
             },
         ))
@@ -185,6 +190,7 @@ impl Authority {
             keys,
             trust_domain,
             terms: Live::new(Arc::default()),
+            forgotten: Live::new(Arc::default()),
             parsed: Mutex::default(),
         })
     }
@@ -364,6 +370,7 @@ fn is_ca_file(name: &str) -> bool {
     let name = name.strip_prefix('.').and_then(|name| name.strip_suffix(".draft")).unwrap_or(name);
     [
         STATE,
+        files::ABSENT,
         files::NOTE,
         files::REPLICA_NOTE,
         files::SYNC_REQUEST,

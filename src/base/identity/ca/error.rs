@@ -206,6 +206,9 @@ pub enum RenewalError {
     /// The certificate has expired.
     #[error("it has expired")]
     Expired,
+    /// The client was a disposable member, and is not the process that was.
+    #[error("its disposable member has ended")]
+    Ended,
     /// The client renews too often.
     #[error("its instance has too many unexpired certificates")]
     TooMany,

@@ -183,3 +183,5 @@ mod tests {
         fs::remove_dir_all(folder).unwrap();
     }
 }
+/// The disposable members that the server misses.
+pub(super) const ABSENT: &str = "absent.state";

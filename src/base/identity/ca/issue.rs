@@ -17,14 +17,15 @@ use super::{
     csr::{self, PrivateKeyPem},
     error::CaError,
     files::{self},
+    kind::{FIRST_TTL, Kind, Subject},
     root::SKEW,
     state::{CaState, Leaf},
 };
 use crate::{
-    CertificateInfo,
-    certificate::{MACHINE_ATTRIBUTE, NODE_ATTRIBUTE},
+    CertificateInfo, Disposable,
+    certificate::{DISPOSABLE_ATTRIBUTE, MACHINE_ATTRIBUTE, NODE_ATTRIBUTE},
     inspect,
-    names::{MachineId, NodeName, Serial},
+    names::{Fingerprint, MachineId, NodeName, Serial},
 };
 use outrigger_types::SpiffeId;
 
@@ -67,6 +68,7 @@ pub struct Presented {
     pub(super) serial: Serial,
     pub(super) identity: SpiffeId,
     pub(super) machine: Option<MachineId>,
+    pub(super) disposable: Option<Disposable>,
     node: Option<NodeName>,
     not_before: Stamp,
     not_after: Stamp,
@@ -79,6 +81,7 @@ impl Presented {
             serial: info.serial.parse().ok()?,
             identity: info.id.clone(),
             machine: info.machine,
+            disposable: info.disposable,
             node: info.node.clone(),
             not_before: info.not_before.into(),
             not_after: info.not_after.into(),
@@ -87,6 +90,8 @@ impl Presented {
 
     /// What the certificate itself says, for an authority that has no record of it. The roots are unknown.
     pub fn to_leaf(&self) -> Leaf {
+        let invitation = self.disposable.and_then(|disposable| disposable.invitation);
+        let claim = invitation.and_then(|id| Kind::Disposable(id).claim(self.machine, None));
         Leaf {
             serial: self.serial,
             identity: self.identity.clone(),
@@ -97,7 +102,7 @@ impl Presented {
             issued_at: self.not_before.plus(SKEW),
             not_after: self.not_after,
             revoked: None,
-            claim: self.machine.map(|machine| machine.in_claim(None)),
+            claim: claim.or(self.machine.map(|machine| machine.in_claim(None))),
             renews: None,
         }
     }
@@ -130,7 +135,8 @@ impl Authority {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let machine = self.terms().machine;
         let signed = self.sign_and_record(now, |state| {
-            let (leaf, certificate) = self.make_leaf(state, &key, spec, machine, now)?;
+            let (leaf, certificate) =
+                self.make_leaf(state, &key, spec, Subject { machine, disposable: None }, now)?;
             // The certificate of the authority's port is not one with which the machine returns.
             let is_service = spec.identity != state.trust_domain.authority();
             let claim = if is_service { machine.map(|machine| machine.in_claim(None)) } else { None };
@@ -155,7 +161,7 @@ impl Authority {
         now: SystemTime,
     ) -> Result<Signed, CaError> {
         let now = Stamp::from(now);
-        self.sign_and_record(now, |state| self.make_leaf(state, key, spec, None, now))
+        self.sign_and_record(now, |state| self.make_leaf(state, key, spec, Subject::default(), now))
     }
 
     /// Records that a certificate is in use, and that its holder has the newest trust bundle.
@@ -196,13 +202,33 @@ impl Authority {
         Ok(Signed { leaf, certificate, bundle: state.bundle(), crl: state.crl.pem })
     }
 
+    /// Signs the first certificate of a member with this `claim`. Returns its record and the certificate in PEM.
+    pub(super) fn make_first_leaf(
+        &self,
+        state: &CaState,
+        key: &impl PublicKeyData,
+        spec: &CertificateSpec,
+        claim: Option<Fingerprint>,
+        now: Stamp,
+    ) -> Result<(Leaf, String), CaError> {
+        let mut subject = Subject::of(claim);
+        let mut spec = spec.clone();
+        if let Some(disposable) = subject.disposable.as_mut().filter(|_| subject.machine.is_some()) {
+            disposable.is_first = true;
+            spec.ttl = Some(spec.ttl.unwrap_or(state.leaf_ttl()).min(FIRST_TTL));
+        }
+        let (leaf, certificate) = self.make_leaf(state, key, &spec, subject, now)?;
+        // Not seen in use yet: the response may be lost.
+        Ok((Leaf { unconfirmed: true, claim, ..leaf }, certificate))
+    }
+
     /// Signs a certificate. Returns its record and the certificate in PEM.
     pub(super) fn make_leaf(
         &self,
         state: &CaState,
         key: &impl PublicKeyData,
         spec: &CertificateSpec,
-        machine: Option<MachineId>,
+        subject: Subject,
         now: Stamp,
     ) -> Result<(Leaf, String), CaError> {
         if !spec.identity.belongs_to(&state.trust_domain) {
@@ -231,7 +257,7 @@ impl Authority {
             renews: None,
         };
         let failed = |source| CaError::Generate { what: "a certificate", source };
-        let certificate = params(&leaf, machine).map_err(failed)?;
+        let certificate = params(&leaf, subject).map_err(failed)?;
         let certificate = certificate.signed_by(key, &self.issuer(root)?).map_err(failed)?.pem();
         Ok((leaf, certificate))
     }
@@ -279,7 +305,7 @@ pub fn write_public(path: &Path, content: &str) -> Result<(), CaError> {
     files::write(path, content.as_bytes(), Mode::Public)
 }
 
-fn params(leaf: &Leaf, machine: Option<MachineId>) -> Result<CertificateParams, rcgen::Error> {
+fn params(leaf: &Leaf, subject: Subject) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::default();
     params.not_before = leaf.issued_at.minus(SKEW).system_time().into();
     params.not_after = leaf.not_after.system_time().into();
@@ -291,12 +317,13 @@ fn params(leaf: &Leaf, machine: Option<MachineId>) -> Result<CertificateParams, 
     if name.len() <= MAX_COMMON_NAME {
         params.distinguished_name.push(DnType::CommonName, name);
     }
-    if let Some(machine) = machine {
-        let subject = &mut params.distinguished_name;
-        subject.push(DnType::from_oid(&MACHINE_ATTRIBUTE), machine.to_string());
-        if let Some(node) = &leaf.node {
-            subject.push(DnType::from_oid(&NODE_ATTRIBUTE), node.as_str());
-        }
+    let attributes = [
+        (MACHINE_ATTRIBUTE, subject.machine.map(|machine| machine.to_string())),
+        (NODE_ATTRIBUTE, leaf.node.as_ref().map(ToString::to_string)),
+        (DISPOSABLE_ATTRIBUTE, subject.disposable.map(|disposable| disposable.to_string())),
+    ];
+    for (kind, value) in attributes.into_iter().filter_map(|(kind, value)| Some((kind, value?))) {
+        params.distinguished_name.push(DnType::from_oid(kind), value);
     }
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];

@@ -8,6 +8,7 @@ use super::{
     csr,
     error::{CaError, TokenError},
     issue::{CertificateSpec, MAX_LIVE_PER_INSTANCE, Signed},
+    kind::claim_without_key,
     replica::Record,
     state::{CaState, Leaf},
 };
@@ -38,12 +39,14 @@ impl Authority {
     }
 
     fn propose_pod(&self, state: &mut CaState, pod: &PodCandidate, now: Stamp) -> Proposal {
-        let claim = Some(pod.token);
+        let claim = Some(claim_without_key(pod.token));
         let live = || state.leaves.iter().filter(|leaf| leaf.is_live(now));
         if live().count() >= MAX_LIVE {
             return Err(CaError::Full { what: "unexpired certificates", max: MAX_LIVE });
         }
-        if state.leaves.iter().any(|leaf| leaf.claim == claim && leaf.removed_at().is_some()) {
+        // Release 0.5 has recorded the plain hash.
+        let is_its = |leaf: &&Leaf| leaf.claim == claim || leaf.claim == Some(pod.token);
+        if state.leaves.iter().filter(is_its).any(|leaf| leaf.removed_at().is_some()) {
             return Err(CaError::Token(TokenError::Removed));
         }
         // By token and not by name, under which the pods of a StatefulSet return any number of times.
@@ -51,9 +54,7 @@ impl Authority {
             return Err(CaError::Full { what: "requests with this token", max: MAX_LIVE_PER_INSTANCE });
         }
         let key = csr::public_key(&pod.request, Some(&pod.spec.identity)).map_err(CaError::Request)?;
-        let (leaf, certificate) = self.make_leaf(state, &key, &pod.spec, None, now)?;
-        // Not seen in use yet: the response may be lost.
-        let leaf = Leaf { unconfirmed: true, claim, ..leaf };
+        let (leaf, certificate) = self.make_first_leaf(state, &key, &pod.spec, claim, now)?;
         let record = self.leaf_record(&leaf)?;
         state.leaves.push(leaf.clone());
         Ok((Signed { leaf, certificate, bundle: state.bundle(), crl: state.crl.pem.clone() }, record))

@@ -1,7 +1,10 @@
 //! Renews certificates, also for a machine whose certificate has expired or was issued after the backup that this
 //! directory comes from (ADR 0079). Bans are in the record of trust, which the caller checks first.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    collections::HashSet,
+    time::{Duration, SystemTime},
+};
 
 use super::{
     Stamp,
@@ -9,9 +12,10 @@ use super::{
     csr,
     error::{CaError, RenewalError},
     issue::{CertificateSpec, MAX_LIVE_PER_INSTANCE, Presented, Signed},
+    kind::Subject,
     state::{CaState, Leaf},
 };
-use crate::names::{Fingerprint, MachineId};
+use crate::names::{MachineId, Serial, TokenId};
 
 /// What a client has proved besides its certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,11 +107,11 @@ impl Authority {
         let now = Stamp::from(now);
         let key = csr::public_key(request, Some(&presented.identity)).map_err(CaError::Request)?;
         self.sign_and_record(now, |state| {
-            let earlier =
-                predecessor(state, presented, proof, &self.terms(), now).map_err(CaError::Renewal)?;
+            let earlier = predecessor(state, presented, proof, (&self.terms(), &self.forgotten.load()), now);
+            let earlier = earlier.map_err(CaError::Renewal)?;
             let claim = match (earlier.machine(), proof.machine) {
-                (None, Some(machine)) => Some(machine.in_claim(earlier.claim)),
-                (Some(_), _) | (None, None) => earlier.claim,
+                (None, Some(machine)) if !earlier.is_disposable() => Some(machine.in_claim(earlier.claim)),
+                _ => earlier.claim,
             };
             // Others may have joined under the same name, such as earlier starts of a container.
             let is_sibling = |other: &&Leaf| {
@@ -118,8 +122,7 @@ impl Authority {
             }
             // A renewal under another instance's name would hide that this instance still needs the old root.
             let spec = CertificateSpec { identity: earlier.identity, node: earlier.node, ttl };
-            let machine = claim.and_then(Fingerprint::machine);
-            let (leaf, certificate) = self.make_leaf(state, &key, &spec, machine, now)?;
+            let (leaf, certificate) = self.make_leaf(state, &key, &spec, Subject::of(claim), now)?;
             let renews = (claim.is_some() || self.replica_note().is_some()).then_some(presented.serial);
             // Not seen in use yet: the response may be lost.
             Ok((Leaf { unconfirmed: true, claim, renews, ..leaf }, certificate))
@@ -132,7 +135,7 @@ fn predecessor(
     state: &CaState,
     presented: &Presented,
     proof: Proof,
-    terms: &Terms,
+    (terms, forgotten): (&Terms, &HashSet<Serial>),
     now: Stamp,
 ) -> Result<Leaf, RenewalError> {
     let shown = presented.to_leaf();
@@ -156,7 +159,30 @@ fn predecessor(
     };
     let expired_for = (not_after <= now).then(|| now.since(not_after));
     let Proof { has_certificate_key, is_root_trusted, .. } = proof;
-    RenewalCase { expired_for, has_certificate_key, has_machine_key, is_root_trusted, known }
-        .judge(terms.renew_after_expiry)?;
-    Ok(recorded.or(latest).unwrap_or(&shown).clone())
+    let mut case = RenewalCase { expired_for, has_certificate_key, has_machine_key, is_root_trusted, known };
+    let earlier = recorded.or(latest).unwrap_or(&shown);
+    if known != Known::Revoked && (earlier.is_disposable() || presented.disposable.is_some()) {
+        if latest.or(recorded).is_some_and(|leaf| !forgotten.contains(&leaf.serial)) {
+            // After a restart it has only its first certificate.
+            case.expired_for = expired_for.filter(|_| !has_machine_key);
+        } else if !may_return(state, presented, &case, earlier.invitation()) {
+            return Err(RenewalError::Ended);
+        }
+    }
+    case.judge(terms.renew_after_expiry)?;
+    Ok(earlier.clone())
+}
+
+/// Whether a disposable member that is forgotten was only cut off. Its files show no more than its first certificate, or one from
+/// the time when it was lasting. A pod joins again instead.
+fn may_return(
+    state: &CaState,
+    presented: &Presented,
+    case: &RenewalCase,
+    invitation: Option<TokenId>,
+) -> bool {
+    let is_from_memory = presented.disposable.is_some_and(|disposable| !disposable.is_first);
+    let is_revoked =
+        state.tokens.iter().any(|token| Some(token.id) == invitation && token.revoked_at.is_some());
+    case.has_machine_key && !is_revoked && (is_from_memory || case.expired_for.is_none())
 }

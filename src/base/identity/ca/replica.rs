@@ -8,6 +8,7 @@ use std::{
     collections::{BTreeMap, HashMap},
     net::SocketAddr,
     path::Path,
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
@@ -17,9 +18,11 @@ use serde::{Deserialize, Serialize};
 use super::{
     Mode, Stamp,
     authority::Authority,
+    conversion::convert,
     copy::digest,
     error::CaError,
     files::{self, Lock, REPLICA_NOTE, SYNC_REQUEST, file_error},
+    gone::Forgetting,
     seal::{Keys, MasterKey},
     state::{CRL_RETENTION, CaState, Crl, Leaf, Reason, Token},
 };
@@ -61,6 +64,9 @@ pub struct ReplicaNote {
     /// Names of the voters of the store, and whether each is alive.
     #[serde(default)]
     pub voters: Vec<(String, bool)>,
+    /// Names of the servers that run a release before 0.6, or may.
+    #[serde(default)]
+    pub older: Vec<String>,
 }
 
 impl Authority {
@@ -96,6 +102,19 @@ impl Authority {
     /// [`CaError::WrongKey`] for the records of another authority, [`CaError::OtherVersion`], and as
     /// [`Authority::open`].
     pub fn merge(&self, stored: &[Record], now: SystemTime) -> Result<Merged, CaError> {
+        self.merge_and_forget(stored, &Forgetting::default(), now)
+    }
+
+    /// Like [`Authority::merge`], but the records of disposable members leave the store, as `forgetting` says.
+    ///
+    /// # Errors
+    /// As [`Authority::merge`].
+    pub fn merge_and_forget(
+        &self,
+        stored: &[Record],
+        forgetting: &Forgetting,
+        now: SystemTime,
+    ) -> Result<Merged, CaError> {
         let now = Stamp::from(now);
         let parts = decode(&self.keys, stored)?;
         let ((), state) = self.update(now, |state| self.merge_parts(state, &parts))?;
@@ -113,7 +132,12 @@ impl Authority {
         compare(self.roots_record(&state)?, now.plus(REMOVAL_DELAY));
         let period = self.terms().renew_after_expiry;
         let renewable = state.renewable(now, period);
-        for leaf in &state.leaves {
+        let in_store = parts.iter().filter_map(|part| match part {
+            Part::Leaf(leaf) => Some(leaf.serial),
+            Part::Roots(_) | Part::Token(_) => None,
+        });
+        let forgotten = forgetting.among(&state.leaves, &in_store.collect());
+        for leaf in state.leaves.iter().filter(|leaf| !forgotten.contains(&leaf.serial)) {
             let mut retention = if leaf.revoked.is_some() { CRL_RETENTION } else { Duration::ZERO };
             if renewable.contains(&leaf.serial) {
                 retention = retention.max(period);
@@ -123,6 +147,7 @@ impl Authority {
         for token in &state.tokens {
             compare(self.token_record(token)?, token.expires_at);
         }
+        drop(self.forgotten.swap(Arc::new(forgotten)));
         Ok(Merged { put, remove: rest.into_keys().map(str::to_owned).collect(), digest: digest(&state)? })
     }
 
@@ -219,6 +244,7 @@ impl Authority {
         }
         state.leaves.sort_by_key(|leaf| leaf.issued_at);
         revoke_renewals(&mut state.leaves);
+        convert(state);
         Ok(())
     }
 
@@ -284,6 +310,9 @@ fn merge_leaf(own: &mut Leaf, stored: &Leaf) {
     own.newest_root = own.newest_root.max(stored.newest_root);
     own.unconfirmed &= stored.unconfirmed;
     own.revoked = stored.revoked.or(own.revoked);
+    if (stored.is_disposable(), stored.claim) > (own.is_disposable(), own.claim) {
+        own.claim = stored.claim;
+    }
 }
 
 fn merge_token(own: &mut Token, stored: &Token) {
@@ -291,7 +320,9 @@ fn merge_token(own: &mut Token, stored: &Token) {
     own.revoked_at = stored.revoked_at.or(own.revoked_at);
     if let (Some(own), Some(stored)) = (&mut own.invitation, stored.invitation) {
         own.used = own.used.max(stored.used);
+        own.is_disposable |= stored.is_disposable;
     }
+    own.earlier.extend(stored.earlier.iter().cloned());
 }
 
 /// Revokes the renewals of revoked certificates: one replica may have renewed what another revoked. Clocks cannot tell

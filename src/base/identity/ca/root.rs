@@ -41,7 +41,7 @@ pub(super) fn generate(
     // The generation makes the names of roots unique, because revocation lists are matched by name.
     params.distinguished_name.push(DnType::CommonName, format!("Outrigger CA {trust_domain} {generation}"));
     if oldest_pin < generation {
-        params.distinguished_name.push(DnType::from_oid(&OLDEST_PIN), oldest_pin.to_string());
+        params.distinguished_name.push(DnType::from_oid(OLDEST_PIN), oldest_pin.to_string());
     }
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -97,6 +97,6 @@ fn key_purpose(generation: u32) -> String {
 }
 
 /// The attribute `generationQualifier` (RFC 4519 §2.11).
-const OLDEST_PIN: [u64; 4] = [2, 5, 4, 44];
+const OLDEST_PIN: &[u64] = &[2, 5, 4, 44];
 /// Certificates are backdated by this time, for peers whose clocks are slow.
 pub const SKEW: Duration = Duration::from_secs(300);

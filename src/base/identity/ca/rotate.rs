@@ -1,12 +1,16 @@
 //! Root rotation in three steps: trust the new root, sign with it, remove the old root. Each step requires that all
 //! certificate holders are ready for it.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, SystemTime},
+};
 
 use super::{
     Stamp,
     authority::Authority,
     error::CaError,
+    gone::Holder,
     state::{CaState, Leaf, Phase, Root, Token},
 };
 
@@ -60,7 +64,7 @@ impl Authority {
     /// # Errors
     /// As [`Authority::open`].
     pub fn rotation(&self, now: SystemTime) -> Result<Rotation, CaError> {
-        Ok(next_rotation(&self.state()?, Stamp::from(now)))
+        Ok(next_rotation(&self.state()?, &self.absent(), Stamp::from(now)))
     }
 
     /// Takes the next step and returns it. A failed step can be repeated.
@@ -72,7 +76,7 @@ impl Authority {
     pub fn rotate(&self, force: Force, now: SystemTime) -> Result<Rotation, CaError> {
         let now = Stamp::from(now);
         let (taken, _) = self.update(now, |state| {
-            let rotation = next_rotation(state, now);
+            let rotation = next_rotation(state, &self.absent(), now);
             match rotation.step {
                 RotationStep::Trust => {
                     let ttl = Duration::from_secs(state.root_ttl_s);
@@ -96,7 +100,9 @@ impl Authority {
     }
 }
 
-fn next_rotation(state: &CaState, now: Stamp) -> Rotation {
+/// Waits for no disposable member that is `absent`.
+fn next_rotation(state: &CaState, absent: &BTreeSet<Holder>, now: Stamp) -> Rotation {
+    let counts = |leaf: &Leaf| Holder::of(leaf).is_none_or(|holder| !absent.contains(&holder));
     let (step, old, new) = match state.phase() {
         Phase::Steady => (RotationStep::Trust, state.signing, state.signing.saturating_add(1)),
         Phase::Trust => (RotationStep::Reissue, state.signing, state.newest_root()),
@@ -110,7 +116,11 @@ fn next_rotation(state: &CaState, now: Stamp) -> Rotation {
         RotationStep::Trust => Vec::new(),
         RotationStep::Reissue | RotationStep::Drop => {
             let newest = state.newest_root();
-            state.unmigrated(now, |leaf| leaf.newest_root < newest, |leaf| leaf.newest_root == newest)
+            state.unmigrated(
+                now,
+                |leaf| leaf.newest_root < newest && counts(leaf),
+                |leaf| leaf.newest_root == newest,
+            )
         }
     };
     let oldest_pin = state.oldest_pin();
@@ -120,6 +130,6 @@ fn next_rotation(state: &CaState, now: Stamp) -> Rotation {
     };
     let (older_tokens, stale_tokens) =
         state.tokens.iter().filter(is_older).cloned().partition(|token| token.newest_root >= next_pin);
-    let on_old_root = state.unmigrated(now, |leaf| leaf.root <= old, |leaf| leaf.root > old);
+    let on_old_root = state.unmigrated(now, |leaf| leaf.root <= old && counts(leaf), |leaf| leaf.root > old);
     Rotation { step, old, new, on_old_root, without_new_root, older_tokens, stale_tokens }
 }

@@ -2,7 +2,7 @@
 //! queries; the files with the names of operations change them.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeSet, HashMap, HashSet},
     str::FromStr,
     time::Duration,
 };
@@ -85,7 +85,7 @@ pub struct Leaf {
     /// When and why it was revoked, if it was.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub revoked: Option<Revocation>,
-    /// Its machine, if it has one, and a hash of the attempt to join that it goes back to.
+    /// Its machine, if it has one, and the kind of member that it is (`kind.rs`). Otherwise a hash of its attempt to join.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(super) claim: Option<Fingerprint>,
     /// The certificate that it renews. Not recorded while release 0.2 can read the state.
@@ -186,6 +186,10 @@ pub struct Token {
     /// `None` if it gives one certificate and nothing else.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub invitation: Option<Invitation>,
+    /// The names of machines that have joined with it before release 0.6, as the operator has given them. A last `*` stands for
+    /// any text.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty", default)]
+    pub(super) earlier: BTreeSet<String>,
 }
 
 /// The terms of a token that makes its bearers members of the mesh.
@@ -198,6 +202,14 @@ pub struct Invitation {
     pub used: u32,
     /// Whether they get a replica of the store and of the authority.
     pub is_server: bool,
+    /// Whether they are forgotten when they are gone. Release 0.5 cannot read a state in which this is set.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub is_disposable: bool,
+}
+
+impl Invitation {
+    /// The value of [`Self::uses`] that sets no limit.
+    pub const UNLIMITED: u32 = u32::MAX;
 }
 
 text_enum! {
@@ -269,9 +281,11 @@ impl CaState {
         self.leaves.iter().filter_map(|leaf| Some((leaf.machine()?, leaf))).collect()
     }
 
-    /// The latest certificates of the machines that may still get a new one.
+    /// The latest certificates of the machines that may still get a new one, and of those whose files must not. A machine that was
+    /// always disposable needs none, because its certificates say so.
     pub(super) fn renewable(&self, now: Stamp, period: Duration) -> HashSet<Serial> {
         let latest = self.latest_of_machines().into_values();
+        let latest = latest.filter(|leaf| !leaf.is_disposable() || leaf.is_converted());
         latest.filter(|leaf| leaf.not_after.plus(period) > now).map(|leaf| leaf.serial).collect()
     }
 

@@ -1,6 +1,7 @@
 //! Tests of the authority at fixed times, each in a directory of its own.
 
 mod copies;
+mod disposable;
 mod machines;
 mod pins;
 mod replicas;
@@ -695,6 +696,7 @@ fn a_csr_for_another_identity_does_not_consume_the_token() {
 /// A certificate whose possession a client has proved.
 fn presented(leaf: &Leaf) -> Presented {
     Presented::of(&crate::CertificateInfo {
+        disposable: None,
         machine: None,
         node: None,
         id: leaf.identity.clone(),

@@ -3,6 +3,7 @@
 //! authenticate the authority.
 
 use std::{
+    collections::BTreeSet,
     fmt,
     str::FromStr,
     time::{Duration, SystemTime},
@@ -153,6 +154,7 @@ impl Authority {
                 spent_at: None,
                 revoked_at: None,
                 invitation,
+                earlier: BTreeSet::new(),
             };
             state.tokens.push(token.clone());
             Ok((bearer, token))

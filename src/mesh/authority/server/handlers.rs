@@ -303,14 +303,19 @@ async fn handle_bundle(
         bundle: &*published,
         server_services: shared.orders.server_list(),
         record: follows_record.then(|| format!("{:016x}", held.urgent_digest)),
-        is_unknown: follows_record && caller.machine.is_some() && is_unknown(shared, caller).await,
+        is_unknown: follows_record
+            && (caller.machine.is_some() || caller.disposable.is_some())
+            && is_unknown(shared, caller).await,
     })
 }
 
-/// Whether it is certain that no replica has a record of `certificate`.
+/// Whether it is certain that no replica has a record of `certificate`, or that they have forgotten its member.
 async fn is_unknown(shared: &CaServerState, certificate: &CertificateInfo) -> bool {
-    let is_recorded =
-        || certificate.serial.parse().is_ok_and(|serial| shared.published.load().serials.contains(&serial));
+    let is_recorded = || {
+        certificate.serial.parse().is_ok_and(|serial| {
+            shared.published.load().serials.contains(&serial) && !shared.authority.has_forgotten(serial)
+        })
+    };
     if is_recorded() || (shared.is_replicated && shared.orders.sync().await.is_err()) {
         return false;
     }

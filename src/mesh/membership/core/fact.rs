@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
-use outrigger_types::{TRUST_TAG, Tags};
+use outrigger_types::{DISPOSABLE_TAG, FEATURES, KEYS_OF_0_6, TRUST_TAG, Tags};
 
 /// Maximum length of a node name, a service name, and the name or value of a tag, in bytes.
 pub const MAX_NAME: usize = 64;
@@ -57,6 +57,16 @@ impl Facts {
     /// Whether the member says that it serves the store or the certificate authority.
     pub fn is_server(&self) -> bool {
         self.store.is_some_and(|role| role.is_server) || self.tags.get(TRUST_TAG).is_some()
+    }
+
+    /// Whether it says that nobody should expect it back once it is gone. A server is always expected.
+    pub fn is_disposable(&self) -> bool {
+        self.tags.get(DISPOSABLE_TAG).is_some() && !self.is_server()
+    }
+
+    /// Whether it runs release 0.6 or a later one.
+    pub fn knows_release_0_6(&self) -> bool {
+        self.tags.get(FEATURES).is_some_and(|all| all.split(' ').any(|one| one == KEYS_OF_0_6))
     }
 
     /// Whether the member runs release 0.4, which keeps no record of trust.

@@ -80,8 +80,6 @@ pub struct Roster {
     retracted: BTreeSet<MemberId>,
     /// Members that were lost when most members were lost at once.
     lost: Option<BTreeSet<MemberId>>,
-    /// See [`MembershipView::left_earlier`].
-    left_earlier: Arc<BTreeMap<MemberId, u64>>,
 }
 
 impl Roster {
@@ -152,18 +150,6 @@ impl Roster {
             record.has_left = true;
         }
         self.review(id);
-    }
-
-    /// Notes which of `records` are of unknown members that have left.
-    pub fn note_departures(&mut self, records: &[FactRecord]) {
-        for record in records.iter().filter(|one| one.has_left && !self.statuses.contains_key(&one.id)) {
-            // The first ones matter: a node that runs sees departures for itself.
-            if self.left_earlier.len() < MAX_MEMBERS
-                && self.left_earlier.get(&record.id) < Some(&record.generation)
-            {
-                Arc::make_mut(&mut self.left_earlier).insert(record.id, record.generation);
-            }
-        }
     }
 
     /// Must be called after each change of the state, the facts or the proof of a member.
@@ -532,7 +518,6 @@ impl Roster {
             callers: members.iter().filter(is_caller).map(|member| member.id).collect(),
             members,
             unlocated,
-            left_earlier: Arc::clone(&self.left_earlier),
             is_isolated: self.lost.as_ref().is_some_and(is_mostly_silent),
             ..MembershipView::default()
         }

@@ -37,6 +37,8 @@ pub struct Tuning {
 
 /// Time after which a member that is dead or has left is removed.
 pub const REAP_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
+/// The same for a disposable member. Long enough for a reboot.
+pub const FORGET_AFTER: Duration = Duration::from_secs(5 * 60);
 /// Maximum size of a packet before encryption: the remainder of 1400 bytes.
 pub const MAX_PACKET: usize = 1340;
 /// Maximum size of the SWIM message in it, so that there is always room for facts, however many suspicions there are.

@@ -1,7 +1,6 @@
 //! The mesh as one member sees it, from which `directory` creates endpoints; also for display.
 
 use std::{
-    collections::BTreeMap,
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
@@ -168,8 +167,6 @@ pub struct MembershipView {
     pub unanswered: Vec<MemberId>,
     /// Members that the operator has removed. They are not among `members`.
     pub removed: Vec<Arc<Member>>,
-    /// Members that have left before this node knew them, with their last generations. Only servers note them.
-    pub left_earlier: Arc<BTreeMap<MemberId, u64>>,
     /// Members that have presented a revoked certificate.
     pub revoked: Vec<MemberId>,
     /// Whether its machine is banned, or it no longer hears the other members, and they say that its certificate is revoked.
@@ -226,7 +223,6 @@ impl MembershipView {
             restarting: self.restarting.clone(),
             unanswered: self.unanswered.clone(),
             removed: self.removed.clone(),
-            left_earlier: Arc::clone(&self.left_earlier),
             revoked: self.revoked.clone(),
             copies: self.copies.clone(),
             same_certificate: self.same_certificate.clone(),

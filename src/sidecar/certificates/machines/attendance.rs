@@ -1,4 +1,4 @@
-//! Decides which machines belong on the list, and which of them are absent. Reads and writes nothing.
+//! Decides which lasting machines belong on the list, and which of them are absent. Reads and writes nothing.
 
 #[cfg(test)]
 mod tests;
@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use outrigger_admin::scrape_target;
 use outrigger_api::sidecar::ScrapeTarget;
-use outrigger_identity::ca::Stamp;
-use outrigger_membership::{Member, MemberId, MemberState, MembershipView, core::packet::MAX_MEMBERS};
+use outrigger_identity::ca::{Roll, Stamp, TokenId};
+use outrigger_membership::{MemberId, MemberState, MembershipView, core::packet::MAX_MEMBERS};
 use outrigger_process::state::AbsentMachine;
-use outrigger_trust::core::record::Removal;
+use outrigger_trust::core::record::Record;
 use outrigger_types::{Mono, kubernetes::is_of_cluster};
 
 /// By their names as members.
@@ -33,12 +33,18 @@ pub(super) struct Machine {
     /// When this generation was first seen. Earlier removals do not concern it.
     seen_at: Stamp,
     absent_since: Option<Stamp>,
+    /// With which it has joined, if that is known. The authority forgets that with its last certificate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    invitation: Option<TokenId>,
 }
 
 /// What a server knows now.
 pub(super) struct Observed<'a> {
     pub(super) view: &'a MembershipView,
-    pub(super) removals: &'a BTreeSet<Removal>,
+    pub(super) record: &'a Record,
+    pub(super) roll: &'a Roll,
+    /// The members whose certificates say so.
+    pub(super) disposable: BTreeSet<MemberId>,
     pub(super) has_pods: bool,
     pub(super) now: Mono,
     pub(super) wall: Stamp,
@@ -54,9 +60,9 @@ pub(super) struct Outcome {
     pub(super) targets: Vec<ScrapeTarget>,
 }
 
-/// Since when this process has missed each machine.
+/// Since when this process has missed each machine, and whether that has stopped cleanly.
 #[derive(Default)]
-pub(super) struct Attendance(BTreeMap<String, (Mono, Stamp)>);
+pub(super) struct Attendance(BTreeMap<String, (Mono, Stamp, bool)>);
 
 impl Attendance {
     /// Compares the list with the members.
@@ -65,24 +71,32 @@ impl Attendance {
         let mut outcome = Outcome { machines: observed.present(stored), ..Outcome::default() };
         for (node, machine) in stored {
             if outcome.machines.contains_key(node)
-                || observed.is_pod(&machine.service)
-                || observed.has_left(node, machine)
+                || observed.is_disposable(&machine.service, node, machine.invitation)
+                || observed.is_renamed(node, machine)
                 || observed.is_removed(node, machine)
             {
                 continue;
             }
-            let (missed_at, wall) = missed_before.get(node).copied().unwrap_or((observed.now, observed.wall));
-            self.0.insert(node.clone(), (missed_at, wall));
+            let (missed_at, wall, has_left) =
+                missed_before.get(node).copied().unwrap_or((observed.now, observed.wall, false));
             let mut machine = machine.clone();
-            let member = observed.view.member(MemberId(machine.id));
-            if member.is_some_and(|member| member.state == MemberState::Dead)
-                || observed.now.since(missed_at) >= GRACE
-            {
+            let state = observed.view.member(MemberId(machine.id)).map(|member| member.state);
+            // Remembered, because a machine that restarts is live for a moment before it has proved its service.
+            let has_left = has_left || state == Some(MemberState::Left);
+            self.0.insert(node.clone(), (missed_at, wall, has_left));
+            let patience = match (state, has_left) {
+                (_, true) => RESTART,
+                (Some(MemberState::Dead), false) => Duration::ZERO,
+                (_, false) => GRACE,
+            };
+            if observed.now.since(missed_at) >= patience {
                 outcome.absent.push(AbsentMachine {
                     node: node.clone(),
                     service: machine.service.clone(),
                     address: machine.address.to_string(),
                     since: machine.absent_since.get_or_insert(wall).unix(),
+                    invitation: machine.invitation.map(|id| id.to_string()).unwrap_or_default(),
+                    is_server: observed.is_server(node),
                 });
             }
             outcome.targets.extend(machine.target.clone());
@@ -97,11 +111,15 @@ impl Observed<'_> {
     fn present(&self, stored: &Machines) -> Machines {
         let mut present = Machines::new();
         for member in self.view.members.iter().filter(|one| one.state.is_live() && one.is_identified) {
-            let Some(facts) = member.facts.as_ref().filter(|facts| !self.is_pod(&facts.service)) else {
+            let Some(facts) = member.facts.as_ref().filter(|_| !self.disposable.contains(&member.id)) else {
                 continue;
             };
             let known = stored.get(&*facts.node);
-            if known.is_none() && stored.len() >= MAX_MEMBERS {
+            let enrolled = self.roll.by_name.get(&(facts.service.to_string(), facts.node.to_string()));
+            let invitation = enrolled.and_then(|enrolled| enrolled.invitation);
+            if self.is_disposable(&facts.service, &facts.node, invitation)
+                || (known.is_none() && stored.len() >= MAX_MEMBERS)
+            {
                 continue;
             }
             let same = known.filter(|known| known.id == member.id.0 && known.generation == member.generation);
@@ -113,33 +131,33 @@ impl Observed<'_> {
                 target: scrape_target(member),
                 seen_at: same.map_or(self.wall, |known| known.seen_at),
                 absent_since: None,
+                invitation,
             };
             present.insert(facts.node.to_string(), machine);
         }
         present
     }
 
-    /// Kubernetes decides which pods should be there, also those of servers.
-    fn is_pod(&self, service: &str) -> bool {
-        self.has_pods && is_of_cluster(service)
+    fn is_disposable(&self, service: &str, node: &str, invitation: Option<TokenId>) -> bool {
+        // Kubernetes decides which pods should be there, also those of servers and those that release 0.5 has admitted.
+        (self.has_pods && is_of_cluster(service))
+            || (self.roll.is_disposable(service, node, invitation) && !self.is_server(node))
     }
 
-    /// Whether it has shut down since it was last seen, or goes on under another name.
-    fn has_left(&self, node: &str, machine: &Machine) -> bool {
-        let is_renamed = |member: &Member| {
-            let facts = member.facts.as_ref().filter(|_| member.is_identified);
-            facts.is_some_and(|facts| *facts.service == *machine.service && *facts.node != *node)
-        };
-        let id = MemberId(machine.id);
-        let member = self.view.member(id).filter(|member| member.generation >= machine.generation);
-        match member {
-            Some(member) => member.state == MemberState::Left || is_renamed(member),
-            None => self.view.left_earlier.get(&id).is_some_and(|last| *last >= machine.generation),
-        }
+    fn is_server(&self, node: &str) -> bool {
+        self.record.current_servers().iter().any(|server| server.node == node)
+    }
+
+    /// Whether it goes on under another name.
+    fn is_renamed(&self, node: &str, machine: &Machine) -> bool {
+        let member = self.view.member(MemberId(machine.id));
+        let member = member.filter(|member| member.is_identified && member.generation >= machine.generation);
+        let facts = member.and_then(|member| member.facts.as_ref());
+        facts.is_some_and(|facts| *facts.service == *machine.service && *facts.node != *node)
     }
 
     fn is_removed(&self, node: &str, machine: &Machine) -> bool {
-        let mut later = self.removals.iter().filter(|removal| removal.at >= machine.seen_at);
+        let mut later = self.record.removals.iter().filter(|removal| removal.at >= machine.seen_at);
         later.any(|removal| removal.members.contains(&machine.id) || removal.has_name(&machine.service, node))
             || self.view.removed.iter().any(|member| member.id.0 == machine.id)
     }
@@ -148,3 +166,5 @@ impl Observed<'_> {
 /// How long a machine may be missed that gossip has not declared dead, as after the start of this server. Members look for
 /// a lost server every 15 seconds.
 const GRACE: Duration = Duration::from_secs(20);
+/// The same for a machine that has stopped cleanly. Long enough for a reboot.
+const RESTART: Duration = Duration::from_secs(3 * 60);

@@ -6,7 +6,6 @@ use std::collections::HashSet;
 use outrigger_api::shared::Vote;
 use outrigger_config::{Record, RecordKind, Succession};
 use outrigger_membership::Facts;
-use outrigger_types::{FEATURES, KEYS_OF_0_6};
 
 /// The changed entries that have a setting of release 0.6.
 pub(super) struct NewSettings<'r> {
@@ -29,8 +28,11 @@ impl<'r> NewSettings<'r> {
     }
 
     /// `None` if the member with `facts` can read all entries that may apply to it.
-    pub(super) fn unreadable_for(&self, Facts { service, node, tags, .. }: &Facts) -> Option<Unreadable> {
-        if tags.get(FEATURES).is_some_and(|all| all.split(' ').any(|one| one == KEYS_OF_0_6)) {
+    pub(super) fn unreadable_for(
+        &self,
+        facts @ Facts { service, node, tags, .. }: &Facts,
+    ) -> Option<Unreadable> {
+        if facts.knows_release_0_6() {
             return None;
         }
         let is_own = |record: &Record| record.kind == RecordKind::Policy && record.name == *service;
@@ -70,7 +72,7 @@ mod tests {
 
     use super::*;
     use crate::{audience::tests::facts, json::parsed};
-    use outrigger_types::{ALL_FEATURES, Tags};
+    use outrigger_types::{ALL_FEATURES, FEATURES, Tags};
 
     /// The vote of a member on `policies/pdf`, if it is replaced. `own` is its own vote, and whether it is concerned.
     fn vote(text: &'static str, member: &Facts, own: Option<(&str, bool)>) -> Option<String> {

@@ -335,10 +335,10 @@ catalogue! {
         LinkLossy = "link-lossy", Warning, [], Logged, "",
             "check the network between these machines, for example with `ping` and `ip -s link`";
         /// Only in `status --all`: a member does not answer. Five minutes after its death this becomes a note, unless `member-absent`
-        /// holds. A dead pod is named only if it explains another problem.
+        /// holds. A dead disposable member is named only if it explains another problem.
         MemberSilent = "member-silent", Warning, [], Unrecorded, "the sidecar does not answer: ", FIND_MEMBER;
-        /// On a server: a machine has joined, has neither left nor been removed, and is not in the mesh.
-        MemberAbsent = "member-absent", Warning, [], Logged, "is absent: it has joined, and has neither left nor been removed",
+        /// On a server: a [lasting machine](joining.md#lasting-and-disposable-members) is not in the mesh.
+        MemberAbsent = "member-absent", Warning, [], Logged, "is absent: it has joined as a lasting machine, and has not been removed",
             FIND_MEMBER;
         /// This sidecar was started with [a copy of another member's files](mesh.md#copies-of-a-member). It stays out of the mesh until
         /// it is restarted.

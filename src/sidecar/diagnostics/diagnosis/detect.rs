@@ -66,8 +66,8 @@ fn silence<'a>(found: &mut Findings<'a>, member: &'a Silent) {
     let finding = found.add(kind, Fact::Silent(member)).about(&member.node, &member.service);
     finding.since = member.since;
     finding.concerns = if member.is_server { &[Concern::Shared] } else { &[] };
-    if member.cause == Silence::Dead && member.is_pod {
-        // Kubernetes replaces it.
+    if member.cause == Silence::Dead && member.is_disposable {
+        // Its platform replaces it.
         finding.severity = Severity::Passing;
     } else if member.cause == Silence::Dead && age > LONG_DEAD_SECONDS {
         finding.severity = Severity::Note;

@@ -46,7 +46,7 @@ observed! {
         service: String,
         address: Option<String>,
         is_server: bool,
-        is_pod: bool,
+        is_disposable: bool,
         cause: Silence,
         error: String,
         /// When gossip began to miss it.

@@ -118,7 +118,7 @@ fn silent(sidecar: &Sidecar, (node, error): (Node, QueryError)) -> Option<Silent
         service: node.service,
         address: facts.endpoint.map(|address| address.to_string()),
         is_server: is_server(&member),
-        is_pod: sidecar.parts.state.tenants.is_pod(&facts.service),
+        is_disposable: facts.is_disposable() || sidecar.parts.state.tenants.is_pod(&facts.service),
         error: error.to_string(),
         since: (member.state != MemberState::Alive).then(|| unix(wall_time(member.since))),
     })

@@ -4,9 +4,9 @@ use super::*;
 use crate::{CertificateInfo, MachineKey};
 
 /// A machine and its latest certificate.
-struct Member {
-    key: MachineKey,
-    certificate: CertificateInfo,
+pub(super) struct Member {
+    pub(super) key: MachineKey,
+    pub(super) certificate: CertificateInfo,
 }
 
 impl Member {
@@ -28,7 +28,7 @@ impl Member {
         Self::join(authority, MachineKey::random().ok())
     }
 
-    fn renew(&self, authority: &Authority, now: SystemTime) -> Result<Self, RenewalError> {
+    pub(super) fn renew(&self, authority: &Authority, now: SystemTime) -> Result<Self, RenewalError> {
         self.ask(authority, true, now)
     }
 
@@ -53,7 +53,7 @@ impl Member {
     }
 }
 
-fn facts(signed: &Signed) -> CertificateInfo {
+pub(super) fn facts(signed: &Signed) -> CertificateInfo {
     CertificateInfo::read(&certificate(&signed.certificate)).unwrap()
 }
 

@@ -4,7 +4,7 @@ use super::*;
 
 /// The records in the store, the oldest first.
 #[derive(Clone, Default)]
-struct Shared(Vec<Record>);
+pub(super) struct Shared(pub(super) Vec<Record>);
 
 impl Shared {
     /// Returns the number of writes.
@@ -15,7 +15,7 @@ impl Shared {
         put.len() + remove.len()
     }
 
-    fn put(&mut self, records: &[Record]) {
+    pub(super) fn put(&mut self, records: &[Record]) {
         for record in records {
             match self.0.iter_mut().find(|stored| stored.name == record.name) {
                 Some(stored) => *stored = record.clone(),
@@ -25,14 +25,14 @@ impl Shared {
     }
 
     /// The second replica's clock is a minute behind.
-    fn settle(&mut self, [one, two]: &[Authority; 2], now: SystemTime) {
+    pub(super) fn settle(&mut self, [one, two]: &[Authority; 2], now: SystemTime) {
         let mut round = || self.sync(one, now) + self.sync(two, now - Duration::from_secs(60));
         assert!((0..4).any(|_| round() == 0), "the replicas keep overwriting each other");
         assert_eq!(one.published(now).unwrap(), two.published(now).unwrap());
     }
 }
 
-fn pair() -> ([CaDirectory; 2], [Authority; 2], Shared) {
+pub(super) fn pair() -> ([CaDirectory; 2], [Authority; 2], Shared) {
     let (dirs, mut shared) = ([CaDirectory::new(), CaDirectory::new()], Shared::default());
     let one = dirs[0].init();
     one.write_replica_note(Some(&ReplicaNote::default())).unwrap();
@@ -43,7 +43,12 @@ fn pair() -> ([CaDirectory; 2], [Authority; 2], Shared) {
 
 fn invite(authority: &Authority, uses: u32) -> JoinToken {
     authority
-        .invite(&identity("web"), Invitation { uses, used: 0, is_server: false }, HOUR, start())
+        .invite(
+            &identity("web"),
+            Invitation { uses, used: 0, is_server: false, is_disposable: false },
+            HOUR,
+            start(),
+        )
         .unwrap()
         .0
 }

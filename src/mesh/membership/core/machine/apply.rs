@@ -4,6 +4,7 @@ use foca::State;
 
 use super::{
     Event, Machine, Output,
+    hooks::ScheduledAction,
     identity::{self, Identity, is_known},
     scan::{self, ParsedMessage},
     swim_config,
@@ -11,6 +12,7 @@ use super::{
 use crate::core::{
     packet::{FactRecord, Item, MalformedPacket, SuspicionReport},
     roster::MemberStatus,
+    tuning::FORGET_AFTER,
     view::{MemberId, MemberState},
 };
 
@@ -251,6 +253,7 @@ impl Machine {
             }
             if !state.is_live() {
                 self.hooks.relayed.remove(&id);
+                self.hooks.schedule(ScheduledAction::Forget(member.id().clone()), FORGET_AFTER);
             }
         }
         if changed {

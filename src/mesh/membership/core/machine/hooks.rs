@@ -37,6 +37,8 @@ pub(super) enum ScheduledAction {
     Nack { to: Identity, target: MemberId, probe: u8 },
     /// Repeat the current probe over TCP, unless it is answered.
     TcpProbe,
+    /// Remove this member, if it is disposable and still gone.
+    Forget(Identity),
 }
 
 /// The current probe.

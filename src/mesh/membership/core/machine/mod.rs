@@ -23,7 +23,7 @@ use super::{
     fact::Facts,
     packet::{self, FactRecord, Hop, Item, MAX_GENERATION, MalformedPacket},
     roster::Roster,
-    tuning::{LARGE_MESH, MAX_SWIM, REAP_AFTER, Tuning},
+    tuning::{FORGET_AFTER, LARGE_MESH, MAX_SWIM, REAP_AFTER, Tuning},
     view::{MemberId, MemberState},
 };
 use outrigger_types::Mono;
@@ -120,6 +120,7 @@ impl Machine {
                     let overdue = self.hooks.open_probe().map(Event::ProbeOverdue);
                     self.hooks.out.extend(overdue.map(Output::Event));
                 }
+                ScheduledAction::Forget(gone) => self.forget(gone),
                 ScheduledAction::Nack { to, probe, .. } => {
                     self.hooks.send(&to, &[], Some(&Item::Nack { probe }));
                 }
@@ -273,9 +274,33 @@ impl Machine {
     fn schedule_reaping(&mut self) {
         for (id, status) in self.roster.gone() {
             let identity = Identity { id, generation: status.generation, address: status.address };
-            let remaining = REAP_AFTER.saturating_sub(self.hooks.now.since(status.since));
-            self.hooks.schedule(ScheduledAction::Swim(Timer::RemoveDown(identity)), remaining);
+            let gone_for = self.hooks.now.since(status.since);
+            self.hooks
+                .schedule(ScheduledAction::Forget(identity.clone()), FORGET_AFTER.saturating_sub(gone_for));
+            let removal = ScheduledAction::Swim(Timer::RemoveDown(identity));
+            self.hooks.schedule(removal, REAP_AFTER.saturating_sub(gone_for));
         }
+    }
+
+    /// Removes a member before its day is over, if it is disposable or nothing is known about it. It stays while requests may still
+    /// go to it: this node is cut off, or the member answers although gossip says that it is dead.
+    fn forget(&mut self, gone: Identity) {
+        let status = self.roster.status_of(gone.id).filter(|status| status.generation == gone.generation);
+        let facts = self.roster.record(gone.id).map(|record| &record.facts);
+        if status.is_none_or(|status| status.state.is_live())
+            || facts.is_some_and(|facts| !facts.is_disposable())
+        {
+            return;
+        }
+        if self.roster.is_isolated()
+            || self.roster.believed_status(gone.id).is_some_and(|one| one.state.is_live())
+        {
+            self.hooks.schedule(ScheduledAction::Forget(gone), FORGET_AFTER);
+            return;
+        }
+        let is_its_removal = |action: &ScheduledAction| matches!(action, ScheduledAction::Swim(Timer::RemoveDown(one)) if *one == gone);
+        self.hooks.timers.retain(|_, action| !is_its_removal(action));
+        self.handle_timer(Timer::RemoveDown(gone));
     }
 
     /// Withdraws recent death decisions after this node was declared dead and has rejoined, because it may have been

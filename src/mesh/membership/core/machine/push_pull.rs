@@ -114,9 +114,6 @@ impl Machine {
                 && self.roster.status_of(digest.id).is_none()
         };
         self.evict_dead(remote.members.iter().filter(is_fresh).count());
-        if self.own_record.facts.store.is_some_and(|role| role.is_server) {
-            self.roster.note_departures(&remote.facts);
-        }
         // Dead members that are unknown here are ignored, since others may be about to remove them.
         let is_known = |id: MemberId| self.roster.status_of(id).is_some() || id == own;
         let mut members = remote.members;

@@ -49,6 +49,27 @@ fn a_newcomer_does_not_repeat_the_state_of_a_large_mesh_although_it_has_heard_of
     assert!(newcomer.hooks.broadcasts.has_pending(1), "later news is passed on");
 }
 
+#[test]
+fn a_dead_member_is_forgotten_after_minutes_only_if_it_is_disposable() {
+    let [mut one, mut disposable, lasting] = [1, 2, 3].map(machine);
+    let tag = (outrigger_types::DISPOSABLE_TAG.to_owned(), "yes".to_owned());
+    disposable.own_record.facts.tags = outrigger_types::Tags::new([tag]);
+    for (other, second) in [(&lasting, 0), (&disposable, 60)] {
+        let (id, now) = (other.own_record.id, Mono::ZERO.after(std::time::Duration::from_secs(second)));
+        one.merge(other.local_state(), id, now);
+        one.roster.mark_retracted([id].into_iter());
+        one.mark_dead(id, now);
+    }
+    let mut known_at = |second| {
+        one.advance(Mono::ZERO.after(std::time::Duration::from_secs(second)));
+        [2, 3].map(|id| one.state(MemberId(id)).is_some())
+    };
+    assert_eq!(
+        [known_at(359), known_at(360), known_at(80_000)],
+        [[true, true], [false, true], [false, true]]
+    );
+}
+
 /// Members that know each other, and the packets between them. The test decides which packets are delivered.
 struct TestMesh {
     machines: Vec<Machine>,

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use super::*;
 use MemberState::{Alive, Dead, Left};
-use outrigger_membership::{AppProtocol, Facts, Health, Routable};
+use outrigger_identity::ca::Enrolled;
+use outrigger_membership::{AppProtocol, Facts, Health, Member, Routable};
+use outrigger_trust::core::record::Removal;
 use outrigger_types::Tags;
 
 /// A leader, in a mesh with pods.
@@ -13,7 +15,9 @@ struct Server {
     attendance: Attendance,
     stored: Machines,
     view: MembershipView,
-    removals: BTreeSet<Removal>,
+    record: Record,
+    roll: Roll,
+    disposable: BTreeSet<MemberId>,
 }
 
 impl Server {
@@ -28,7 +32,15 @@ impl Server {
     fn absent<const N: usize>(&mut self, second: u64, members: [Member; N]) -> Vec<u64> {
         self.view.members = members.map(Arc::new).into();
         let (now, wall) = (Mono::ZERO.after(Duration::from_secs(second)), Stamp::from_unix(second));
-        let observed = Observed { view: &self.view, removals: &self.removals, has_pods: true, now, wall };
+        let observed = Observed {
+            view: &self.view,
+            record: &self.record,
+            roll: &self.roll,
+            disposable: self.disposable.clone(),
+            has_pods: true,
+            now,
+            wall,
+        };
         let outcome = self.attendance.check(&self.stored, &observed);
         self.stored = outcome.machines;
         outcome.absent.iter().map(|machine| machine.since).collect()
@@ -89,9 +101,8 @@ fn a_machine_that_gossips_but_cannot_prove_its_service_is_absent() {
 }
 
 #[test]
-fn an_absence_ends_when_the_machine_returns_leaves_or_is_replaced_or_renamed() {
-    for next in [web(Alive), web(Left), Member { id: MemberId(2), ..web(Alive) }, member("new", "web", Alive)]
-    {
+fn an_absence_ends_when_the_machine_returns_or_is_replaced_or_renamed() {
+    for next in [web(Alive), Member { id: MemberId(2), ..web(Alive) }, member("new", "web", Alive)] {
         let mut server = Server::new();
         server.absent(11, [web(Dead)]);
         assert!(server.absent(100, [next]).is_empty());
@@ -109,13 +120,28 @@ fn pods_and_members_that_were_never_seen_alive_are_not_listed() {
 }
 
 #[test]
-fn a_departure_counts_unless_the_machine_was_seen_afterwards() {
-    for (generation, listed) in [(4, 1), (5, 0)] {
+fn a_machine_that_stops_cleanly_is_absent_unless_it_is_back_within_the_time_of_a_reboot() {
+    for (is_back, absent) in [(true, vec![]), (false, vec![11])] {
         let mut server = Server::new();
-        server.view.left_earlier = Arc::new([(MemberId(1), generation)].into());
-        server.absent(11, []);
-        assert_eq!(server.stored.len(), listed);
+        assert!(server.absent(11, [web(Left)]).is_empty());
+        assert!(server.absent(190, [Member { is_identified: false, ..web(Alive) }]).is_empty());
+        assert_eq!(server.absent(191, [web(if is_back { Alive } else { Left })]), absent);
     }
+}
+
+#[test]
+fn a_disposable_member_is_not_listed_and_leaves_the_list_when_it_becomes_one() {
+    let mut server = Server { disposable: [MemberId(1)].into(), ..Server::default() };
+    server.absent(10, [web(Alive)]);
+    assert!(server.stored.is_empty());
+
+    let mut server = Server::new();
+    assert_eq!(server.absent(11, [web(Dead)]), [11]);
+    server
+        .roll
+        .by_name
+        .insert(("web".into(), "web-1".into()), Enrolled { invitation: None, is_disposable: true });
+    assert!(server.absent(12, [web(Dead)]).is_empty() && server.stored.is_empty());
 }
 
 #[test]
@@ -123,7 +149,12 @@ fn a_removal_by_name_counts_unless_the_machine_has_joined_again() {
     for (at, service, listed) in [(9, "web", 1), (11, "other", 1), (11, "web", 0)] {
         let mut server = Server::new();
         let (at, node) = (Stamp::from_unix(at), "web-1".parse().ok());
-        server.removals.insert(Removal { at, service: service.into(), node, members: BTreeSet::new() });
+        server.record.removals.insert(Removal {
+            at,
+            service: service.into(),
+            node,
+            members: BTreeSet::new(),
+        });
         server.absent(12, []);
         assert_eq!(server.stored.len(), listed);
     }

@@ -207,7 +207,7 @@ a deleted pod, a start and a stop are no noise:
     members:
       - { member: web-1, process: { started: 999, awaited: the rules, awaits_rules: true } }
       - { member: web-2, process: { is_stopping: true, drained_since: 999 }, application: { refusal: it refused } }
-    silent: [{ node: pay-2, service: pay, cause: dead, is_pod: true, since: 990 }]
+    silent: [{ node: pay-2, service: pay, cause: dead, is_disposable: true, since: 990 }]
   is: ""
 
 the loss of all servers is one entry:

@@ -10,7 +10,10 @@ use outrigger_config::ALL_SERVICES;
 use outrigger_journal::ANONYMOUS;
 use outrigger_membership::JoinObstacle;
 use outrigger_net::Link;
-use outrigger_process::changes::{Change, Edit, Topic};
+use outrigger_process::{
+    changes::{Change, Edit, Topic},
+    state::AbsentMachine,
+};
 use outrigger_types::RecordKind;
 
 pub(super) fn remedy(group: &[&Finding<'_>], view: View) -> String {
@@ -67,6 +70,18 @@ fn may_be_network_policy(finding: &Finding<'_>) -> bool {
         }
         None => is_pod && matches!(finding.kind, Kind::PortBlockedIn | Kind::PortBlockedOut),
     }
+}
+
+fn absence(machine: &AbsentMachine) -> String {
+    let find = Kind::MemberAbsent.entry().remedy;
+    let arguments = match machine.invitation.as_str() {
+        _ if machine.is_server => return find.to_owned(),
+        "" => "ID --earlier '*'",
+        id => id,
+    };
+    format!(
+        "{find}; if such machines come and go, as in an autoscaling group, run `outrigger invite --make-disposable {arguments}` once"
+    )
 }
 
 fn capture(gap: CaptureGap) -> Option<String> {
@@ -154,6 +169,7 @@ fn specific(finding: &Finding<'_>, view: View) -> Option<String> {
         }
         Fact::Capture(gap) => return capture(gap),
         Fact::Reconnected => ENDS_SOON,
+        Fact::Absent(machine) if finding.kind == Kind::MemberAbsent => return Some(absence(machine)),
         Fact::Silent(_) if finding.kind != Kind::MemberSilent => {
             "run `outrigger status` on that machine; it says how to get a new certificate"
         }
