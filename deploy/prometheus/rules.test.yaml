@@ -486,7 +486,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning }
             exp_annotations:
-              summary: "Machines that are absent, and have neither left nor been removed: 4"
+              summary: "Lasting machines that are absent: 4"
               runbook: docs/reference/troubleshooting.md#outriggermachinesabsent
 
   - name: a machine crashes, and is back after five minutes

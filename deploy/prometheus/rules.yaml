@@ -229,7 +229,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "Machines that are absent, and have neither left nor been removed: {{ $value }}"
+          summary: "Lasting machines that are absent: {{ $value }}"
           runbook: docs/reference/troubleshooting.md#outriggermachinesabsent
 
       - alert: OutriggerMeshSplit

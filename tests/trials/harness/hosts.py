@@ -6,7 +6,7 @@ import random
 import socket
 import subprocess
 import urllib.request
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -49,7 +49,7 @@ class Host:
 LOCAL = Host()
 ask = LOCAL.ask
 # Reserves ports between trials until this process ends, with abstract sockets, which leave no files.
-CLAIMS: list[socket.socket] = []
+CLAIMS: dict[int, socket.socket] = {}
 
 
 def free_ports(count):
@@ -64,11 +64,17 @@ def free_ports(count):
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as datagrams:
                 datagrams.bind(("127.0.0.1", port))
             held.append(socket.create_server(("127.0.0.1", port)))
-            CLAIMS.append(claim)
+            CLAIMS[port] = claim
     ports = [taken.getsockname()[1] for taken in held]
     for taken in held:
         taken.close()
     return ports
+
+
+def release_ports(ports: Iterable[int]) -> None:
+    """Ends the reservation of ports from `free_ports`, for a trial that needs more than there are."""
+    for port in ports:
+        CLAIMS.pop(port).close()
 
 
 def free_addresses(count: int) -> list[str]:

@@ -159,7 +159,7 @@ fn only_the_public_key_of_a_csr_is_copied_to_the_certificate() {
     let signed = dir.init().sign(&request(&forged), &spec("web", "1"), start()).unwrap();
     let der = certificate(&signed.certificate);
     let (_, leaf) = X509Certificate::from_der(&der).unwrap();
-    assert_eq!(leaf.subject().to_string(), "CN=web");
+    assert_eq!(leaf.subject().to_string(), "CN=web, OID(0.9.2342.19200300.100.1.9)=1");
     assert!(!leaf.is_ca() && !leaf.key_usage().unwrap().unwrap().value.key_cert_sign());
     let usage = leaf.extended_key_usage().unwrap().unwrap().value;
     assert!(usage.server_auth && usage.client_auth && !usage.code_signing);

@@ -53,6 +53,7 @@ fn a_newcomer_does_not_repeat_the_state_of_a_large_mesh_although_it_has_heard_of
 fn a_dead_member_is_forgotten_after_minutes_only_if_it_is_disposable() {
     let [mut one, mut disposable, lasting] = [1, 2, 3].map(machine);
     let tag = (outrigger_types::DISPOSABLE_TAG.to_owned(), "yes".to_owned());
+    disposable.own_record.facts.store = None;
     disposable.own_record.facts.tags = outrigger_types::Tags::new([tag]);
     for (other, second) in [(&lasting, 0), (&disposable, 60)] {
         let (id, now) = (other.own_record.id, Mono::ZERO.after(std::time::Duration::from_secs(second)));
@@ -61,7 +62,10 @@ fn a_dead_member_is_forgotten_after_minutes_only_if_it_is_disposable() {
         one.mark_dead(id, now);
     }
     let mut known_at = |second| {
-        one.advance(Mono::ZERO.after(std::time::Duration::from_secs(second)));
+        let until = Mono::ZERO.after(std::time::Duration::from_secs(second));
+        while let Some(due) = one.next_deadline().filter(|due| *due <= until) {
+            one.advance(due.max(one.hooks.now));
+        }
         [2, 3].map(|id| one.state(MemberId(id)).is_some())
     };
     assert_eq!(

@@ -349,9 +349,9 @@ a busy link:
   is: ""
 
 an absent machine:
-  seen: { mesh: { absent: [{ node: pay-1, service: pay }] } }
+  seen: { mesh: { absent: [{ node: pay-1, service: pay, invitation: 5f1c0a9e7b3d2c48 }] } }
   is: warning member-absent
-  says: ["members remove pay-1"]
+  says: ["members remove pay-1", "invite --make-disposable 5f1c0a9e7b3d2c48"]
 
 a copy:
   seen: { mesh: { original: "10.0.0.1:7946", join_error: [other, a copy] } }

@@ -10,10 +10,7 @@ use outrigger_config::ALL_SERVICES;
 use outrigger_journal::ANONYMOUS;
 use outrigger_membership::JoinObstacle;
 use outrigger_net::Link;
-use outrigger_process::{
-    changes::{Change, Edit, Topic},
-    state::AbsentMachine,
-};
+use outrigger_process::changes::{Change, Edit, Topic};
 use outrigger_types::RecordKind;
 
 pub(super) fn remedy(group: &[&Finding<'_>], view: View) -> String {
@@ -29,7 +26,7 @@ pub(super) fn remedy(group: &[&Finding<'_>], view: View) -> String {
             .replace("SERVICE", finding.callee.unwrap_or_default())
     });
     let remedy = if may_be_network_policy(finding) { format!("{remedy}; {NETWORK_POLICY}") } else { remedy };
-    let remedy = remedy + &way_around(finding).unwrap_or_default();
+    let remedy = remedy + &way_around(finding).or_else(|| conversion(finding)).unwrap_or_default();
     match finding.change.map(|change| undo(change, finding)) {
         Some(undo) if finding.follows_change => format!("{undo}; or {remedy}"),
         Some(undo) => format!("{remedy}; if that change was a mistake, {undo}"),
@@ -72,16 +69,13 @@ fn may_be_network_policy(finding: &Finding<'_>) -> bool {
     }
 }
 
-fn absence(machine: &AbsentMachine) -> String {
-    let find = Kind::MemberAbsent.entry().remedy;
-    let arguments = match machine.invitation.as_str() {
-        _ if machine.is_server => return find.to_owned(),
-        "" => "ID --earlier '*'",
-        id => id,
-    };
-    format!(
-        "{find}; if such machines come and go, as in an autoscaling group, run `outrigger invite --make-disposable {arguments}` once"
-    )
+/// The command after which machines like this absent one are no longer expected back.
+fn conversion(finding: &Finding<'_>) -> Option<String> {
+    let Fact::Absent(machine) = finding.fact else { return None };
+    let arguments = if machine.invitation.is_empty() { "ID --earlier '*'" } else { &machine.invitation };
+    (finding.kind == Kind::MemberAbsent && !machine.is_server).then(|| {
+        format!("; if such machines come and go, as in an autoscaling group, run `outrigger invite --make-disposable {arguments}` once")
+    })
 }
 
 fn capture(gap: CaptureGap) -> Option<String> {
@@ -169,7 +163,6 @@ fn specific(finding: &Finding<'_>, view: View) -> Option<String> {
         }
         Fact::Capture(gap) => return capture(gap),
         Fact::Reconnected => ENDS_SOON,
-        Fact::Absent(machine) if finding.kind == Kind::MemberAbsent => return Some(absence(machine)),
         Fact::Silent(_) if finding.kind != Kind::MemberSilent => {
             "run `outrigger status` on that machine; it says how to get a new certificate"
         }
