@@ -433,10 +433,13 @@ fn decoded(path: &str) -> String {
 
 /// The parts of a line from `outrigger invite` read back as they are printed.
 pub(crate) fn invitation(input: &[u8]) {
-    use outrigger::identity::{ServerAddress, ca::JoinToken};
+    use outrigger::identity::{ServerAddress, ca::JoinToken, tasks::saved_token};
     let text = String::from_utf8_lossy(input);
     if let Ok(token) = text.parse::<JoinToken>() {
         assert_eq!(token.reveal(), text.to_ascii_lowercase());
+    }
+    if let Ok(token) = saved_token(&text) {
+        assert_eq!(saved_token(token.expose()).expect("a token by itself").expose(), token.expose());
     }
     if let Ok(server) = text.parse::<ServerAddress>() {
         assert_eq!(server.to_string().parse(), Ok(server));

@@ -113,6 +113,7 @@ PARTS: dict[str, list[Entry]] = {
         quick(Lane.OTHERS, "spiffe_agent"),
         Entry(Lane.OTHERS, "otlp"),
         Entry(Lane.OTHERS, "token_issuers"),
+        Entry(Lane.CLUSTERS, "platform_tokens"),
         Entry(Lane.OTHERS, "system_files"),
         Entry(Lane.CLUSTERS, "etcd_behaviour"),
         Entry(Lane.CLUSTERS, "monitoring"),

@@ -6,6 +6,7 @@
 mod connect;
 pub mod grpc;
 pub mod http1;
+pub mod key_sets;
 mod minor_version;
 
 pub use connect::{ConnectError, Server};

@@ -41,7 +41,7 @@ impl ExternalTlsParams {
     /// The files that it names.
     pub fn files(&self) -> Vec<&Path> {
         let roots = match &self.roots {
-            Roots::System => None,
+            Roots::System | Roots::Given(_) => None,
             Roots::File(path) => Some(path),
         };
         let client = self.client.iter().flat_map(|client| [&client.certificate, &client.key]);
@@ -73,6 +73,8 @@ pub enum Roots {
     System,
     /// Only the roots in this PEM file.
     File(PathBuf),
+    /// Only these roots, in PEM.
+    Given(Arc<str>),
 }
 
 /// A client certificate with its key.
@@ -140,7 +142,13 @@ pub fn client_config(
 ) -> Result<Arc<ClientConfig>, ExternalTlsError> {
     let roots = match &params.roots {
         Roots::System => system_roots()?,
-        Roots::File(path) => Arc::new(read_roots(path)?),
+        Roots::File(path) => Arc::new(roots_of(read_certificates(path)?, path)?),
+        Roots::Given(pem) => {
+            let name = Path::new("`ca`");
+            let found =
+                encoded::certificates(pem.as_bytes()).map_err(|error| unusable(name, CERTIFICATE, &error))?;
+            Arc::new(roots_of(found, name)?)
+        }
     };
     let provider = Arc::new(aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(provider)
@@ -242,9 +250,9 @@ fn system_roots() -> Result<Arc<Verifier>, ExternalTlsError> {
     Ok(Arc::clone(LOADED.get_or_init(|| Arc::new(roots))))
 }
 
-fn read_roots(path: &Path) -> Result<Verifier, ExternalTlsError> {
+fn roots_of(certificates: Vec<CertificateDer<'static>>, path: &Path) -> Result<Verifier, ExternalTlsError> {
     let mut roots = Verifier::empty();
-    for certificate in read_certificates(path)? {
+    for certificate in certificates {
         // The operator chose each of these certificates, so an unusable one is an error.
         roots.add(certificate).map_err(|error| malformed(path, CERTIFICATE, &wording::tls_error(&error)))?;
     }

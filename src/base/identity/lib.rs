@@ -24,6 +24,7 @@ mod refusal;
 mod server_address;
 mod sessions;
 mod stamp;
+pub mod tasks;
 #[cfg(test)]
 mod test_authority;
 #[cfg(test)]

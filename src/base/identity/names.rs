@@ -116,6 +116,8 @@ impl FromStr for MachineId {
 /// Begins a claim that has a machine. Other claims are hashes.
 const MACHINE_MARK: [u8; 4] = *b"mach";
 
+const ENTRY_MARK: [u8; 4] = *b"oidc";
+
 /// ID of a join token; not a secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TokenId(pub(super) [u8; 8]);
@@ -123,6 +125,19 @@ pub struct TokenId(pub(super) [u8; 8]);
 impl TokenId {
     pub(super) fn random() -> Result<Self, RandomError> {
         random_bytes().map(Self)
+    }
+
+    /// What stands for an invitation in the certificates of the tasks that the entry `name` admits as `service`.
+    pub(super) fn of_entry(name: &str, service: &str) -> Self {
+        let mut id = [0; 8];
+        id.copy_from_slice(&sha256(format!("{service} {name}").as_bytes())[..8]);
+        id[..ENTRY_MARK.len()].copy_from_slice(&ENTRY_MARK);
+        Self(id)
+    }
+
+    /// Whether it stands for an entry that admits tasks. So does one random ID in 2³².
+    pub fn is_of_entry(self) -> bool {
+        self.0.starts_with(&ENTRY_MARK)
     }
 }
 

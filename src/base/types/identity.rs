@@ -11,6 +11,9 @@ use std::{
 };
 
 const SCHEME: &str = "spiffe://";
+/// The service of a server that has no application.
+pub const SERVER_SERVICE: &str = "mesh-server";
+
 /// Path prefix of the identity of a service.
 const SERVICE_PATH: &str = "/service/";
 /// Path of the identity of the certificate authority.

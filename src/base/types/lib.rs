@@ -42,7 +42,7 @@ pub use features::{ALL_FEATURES, BASIC_FEATURES, FEATURES, KEYS_OF_0_6};
 pub use flag::{Direction, Flag, Hop, RetryDenied};
 pub use grpc::GrpcStatus;
 pub use idempotency_key::{IDEMPOTENCY_KEY, InvalidKey, idempotency_key};
-pub use identity::{IdentityError, NotServicePath, ServicePath, SpiffeId, TrustDomain};
+pub use identity::{IdentityError, NotServicePath, SERVER_SERVICE, ServicePath, SpiffeId, TrustDomain};
 pub use live::Live;
 pub use namespace_pattern::NamespacePattern;
 pub use operator::{OperatorKey, OperatorKeyError, sign};

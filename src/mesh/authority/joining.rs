@@ -1,4 +1,5 @@
-//! What `outrigger join` or a pod sends to a server of the certificate authority and gets back, and its side of the exchange.
+//! What `outrigger join`, a pod or a task sends to a server of the certificate authority and gets back, and its side of the
+//! exchange.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     ServerList,
     pinned::{ConnectError, Pinned},
-    protocol::{JOIN_PATH, PODS_PATH},
+    protocol::{JOIN_PATH, PODS_PATH, TASKS_PATH},
 };
 use outrigger_client::http1::{self, BodyLimit, Limits};
 use outrigger_identity::{
@@ -51,6 +52,23 @@ pub struct PodRequest {
     pub csr: String,
     /// Whether it is to become a server.
     pub is_server: bool,
+    /// Its clock, in seconds since 1970.
+    pub time: u64,
+}
+
+/// The request of a task. Its service follows from its token. It has a secret, and so no `Debug`.
+#[derive(Serialize, Deserialize)]
+pub struct TaskRequest {
+    /// The token of its platform.
+    pub token: String,
+    /// Certificate signing request in PEM.
+    pub csr: String,
+    /// The start of its name.
+    pub node: String,
+    /// The service that it expects to become.
+    pub service: Option<String>,
+    /// The signature of its machine on `csr`.
+    pub machine: String,
     /// Its clock, in seconds since 1970.
     pub time: u64,
 }
@@ -99,6 +117,9 @@ pub struct Settings {
     pub encrypts_store: bool,
     /// Further keys that must be the same on all members, by their JSON pointers in the configuration.
     pub common: BTreeMap<String, serde_json::Value>,
+    /// The tags that the entry of a task gives it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tags: BTreeMap<String, String>,
 }
 
 /// The part of a member in the store.
@@ -177,6 +198,20 @@ pub async fn request_as_pod(
 ) -> Result<Welcome, JoinError> {
     let welcome = send(server, pins, PODS_PATH, request, connect_timeout).await?;
     welcome.ok_or_else(|| JoinError::Undecided("it runs a release that admits no pods".to_owned()))
+}
+
+/// Like [`request`], for a task.
+///
+/// # Errors
+/// See [`JoinError`].
+pub async fn request_as_task(
+    server: SocketAddr,
+    pins: &[Fingerprint],
+    request: &TaskRequest,
+) -> Result<Welcome, JoinError> {
+    let welcome = send(server, pins, TASKS_PATH, request, CONNECT_TIMEOUT).await?;
+    welcome
+        .ok_or_else(|| JoinError::Undecided("it runs a release that admits no tasks; upgrade it".to_owned()))
 }
 
 /// `None` if the server does not know `path`.

@@ -16,7 +16,9 @@ mod token_bucket;
 
 pub use agent::{AgentError, Identities, Updates};
 pub use outrigger_identity::ca::{Phase as MeshPhase, Published as Bundle};
-pub use review::{PodAdmission, PodIdentity, ReviewError, TokenReviewer};
+pub use review::{
+    PodAdmission, PodIdentity, ReviewError, TaskIdentity, TaskRefusal, TaskReviewer, TokenReviewer,
+};
 pub use schedule::{backoff, fetch_interval, is_due, renew_at, validity_period};
 pub use server::{CaService, Decision, NotAdmitted, Orders, PodOrder, ServiceError, ServiceParams};
 pub use server_list::ServerList;

@@ -11,6 +11,8 @@ pub(super) const CERTIFICATES_PATH: &str = "/v1/certificates";
 pub(super) const JOIN_PATH: &str = "/v1/join";
 /// POST: become a member as a pod of Kubernetes; see `joining`.
 pub(super) const PODS_PATH: &str = "/v1/pods";
+/// POST: become a member with the token of a platform; see `joining`.
+pub(super) const TASKS_PATH: &str = "/v1/tasks";
 /// GET: all roots with their endorsements, for a client with an older pin.
 pub(super) const ROOTS_PATH: &str = "/v1/roots";
 /// GET: the trust bundle. The query can name the bundle that the client uses.

@@ -1,6 +1,10 @@
-//! The question to the API server of Kubernetes: whose ServiceAccount token is this? The crate `kubernetes` asks it.
+//! Whose token is this? For a pod, the crate `kubernetes` asks its API server. For a task, the crate `certificates` asks the
+//! shared entries.
 
-use std::{pin::Pin, sync::Arc};
+use std::{collections::BTreeMap, pin::Pin, sync::Arc};
+
+use crate::joining::Explanation;
+use outrigger_identity::ca::TokenId;
 
 /// What a server needs to admit pods.
 pub struct PodAdmission {
@@ -42,4 +46,35 @@ pub trait TokenReviewer: Send + Sync {
         &'a self,
         token: &'a str,
     ) -> Pin<Box<dyn Future<Output = Result<PodIdentity, ReviewError>> + Send + 'a>>;
+}
+
+/// What the entry that admits a task says about it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TaskIdentity {
+    /// Its service, which runs no server.
+    pub service: String,
+    /// The ID of the entry.
+    pub entry: TokenId,
+    /// Its tags.
+    pub tags: BTreeMap<String, String>,
+}
+
+/// Why no entry admits a task. The texts are logged and sent to it, so they must not contain its token.
+#[derive(Debug)]
+pub enum TaskRefusal {
+    /// The same token would fail again.
+    Rejected(Explanation),
+    /// There is no verdict; the task may try again.
+    Unavailable(String),
+}
+
+/// Reviews the tokens of platforms.
+pub trait TaskReviewer: Send + Sync {
+    /// Accepts only a valid token that fits the entries of one service, which must be `service` if the task names one. Takes a
+    /// few seconds at most. The caller limits the rate and the number of open reviews, and may drop the future.
+    fn review<'a>(
+        &'a self,
+        token: &'a str,
+        service: Option<&'a str>,
+    ) -> Pin<Box<dyn Future<Output = Result<TaskIdentity, TaskRefusal>> + Send + 'a>>;
 }

@@ -52,7 +52,7 @@ const QUEUE_CAPACITY: usize = 32;
 /// have a limit of their own, so that unknown clients cannot use it up.
 const RATE_PER_SECOND: u32 = 20;
 const BURST: u32 = 40;
-/// Maximum number of pods that wait for the API server or the store. The other connections stay free for renewals.
+/// Maximum number of pods and tasks that wait for their review or the store. The other connections stay free for renewals.
 const MAX_OPEN_PODS: usize = MAX_CONNECTIONS / 2;
 /// Rate limit and burst for token reviews, each a request to the API server. Three servers admit 450 pods at once.
 const REVIEWS_PER_SECOND: u32 = 50;

@@ -32,7 +32,7 @@ pub(super) async fn collect(handlers: &Handlers, operations: &[Operation]) -> Ve
     let mut warnings = Vec::new();
     for operation in operations {
         let Operation::Put { key, value, .. } = operation else { continue };
-        let Some((kind, name)) = RecordKind::from_key(key.as_str()) else { continue };
+        let Some((kind, name)) = RecordKind::from_any_key(key.as_str()) else { continue };
         let entry = EntryText { kind, name: name.to_owned(), text: value.clone() };
         warnings.extend(match handlers.check_entry.run(entry).await {
             Ok(EntryCheck::Valid(found)) => found,

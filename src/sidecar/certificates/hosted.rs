@@ -11,6 +11,7 @@ use super::{
     removal::is_running,
     replica::{BATCH, Replica, with_authority},
     signer::Signer,
+    tasks::Tasks,
     welcome::MeshParts,
 };
 use outrigger_authority::{
@@ -78,6 +79,12 @@ impl Hosted {
             };
             process.spawn_until(Phase::Stopped, "list of machines", list.follow());
         }
+        let tasks = replica
+            .as_ref()
+            .map(|replica| Arc::new(Tasks::new(replica.store.clone(), Arc::clone(&authority))));
+        if let Some(tasks) = &tasks {
+            orders.task_reviewer.get_or_init(|| Arc::clone(tasks) as _);
+        }
         if replica.is_none() {
             copy::start(Arc::clone(&authority), store, process);
         }
@@ -87,6 +94,7 @@ impl Hosted {
             authority,
             location,
             replica,
+            tasks,
             signer: signer.clone(),
             members,
             note: None,
@@ -104,6 +112,7 @@ struct AuthorityTask {
     authority: Arc<Authority>,
     location: HostedAuthority,
     replica: Option<Replica>,
+    tasks: Option<Arc<Tasks>>,
     signer: Signer,
     members: Option<Handle>,
     state: Arc<ProcessState>,
@@ -140,6 +149,10 @@ impl AuthorityTask {
                 1.. = syncs.recv_many(&mut replies, usize::MAX) => {}
                 () = tokio::time::sleep_until(clock::instant(next_sync)), if self.replica.is_some() => {}
                 else => return,
+            }
+            // Those who wait may be tasks that return, which they do only while their entry exists.
+            if let Some(tasks) = self.tasks.as_ref().filter(|_| !replies.is_empty()) {
+                tasks.refresh().await;
             }
             let result = self.sync().await;
             self.problem = result.clone().err();

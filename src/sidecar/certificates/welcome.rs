@@ -1,6 +1,6 @@
 //! What a new member gets besides its certificate: the keys, seeds and settings of this sidecar's mesh.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use outrigger_authority::{
     NotAdmitted,
@@ -96,6 +96,7 @@ impl MeshParts {
             encrypts_store: role == Role::Server
                 && config.store.as_ref().is_some_and(|store| !store.keys.keys.is_empty()),
             common,
+            tags: BTreeMap::new(),
         };
         let gossip_keys = keys.iter().map(|key| key.expose().to_owned()).collect();
         let server_services = store.and_then(|store| store.server_services().list().borrow().clone());

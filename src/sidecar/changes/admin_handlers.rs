@@ -153,7 +153,7 @@ impl SharedBackend for Changes {
     ) -> ReportFuture<EntryWarnings> {
         Box::pin(async move {
             let records =
-                entries.into_iter().filter_map(|(key, text)| Record::from_key(&key, text)).collect();
+                entries.into_iter().filter_map(|(key, text)| Record::from_any_key(&key, text)).collect();
             let neighbours = shared::known_services(self.view().as_deref());
             let warnings = self.reload.check_all(records, changed, neighbours, unknown).await?;
             let rendered: String = warnings.iter().map(|found| found.render_text(Style::Plain)).collect();
@@ -184,7 +184,7 @@ impl SharedBackend for Changes {
     }
 
     fn is_equivalent(&self, key: &str, one: &Bytes, other: &Bytes) -> bool {
-        let read = |text: &Bytes| Record::from_key(key, text.clone());
+        let read = |text: &Bytes| Record::from_any_key(key, text.clone());
         read(one).zip(read(other)).is_some_and(|(one, other)| one.has_same_content(&other))
     }
 

@@ -45,7 +45,8 @@ impl Audience {
         key: Option<&str>,
         shared: &SharedView,
     ) -> Self {
-        let prefixes = key.map_or_else(|| RecordKind::ALL.map(RecordKind::prefix).to_vec(), |key| vec![key]);
+        let prefixes =
+            key.map_or_else(|| RecordKind::APPLIED.map(RecordKind::prefix).to_vec(), |key| vec![key]);
         let read = |revision| entries_at(store, revision, &prefixes);
         let Ok((before, after)) =
             tokio::try_join!(read(Revision(revision.0.saturating_sub(1))), read(revision))

@@ -18,7 +18,7 @@ use outrigger_store::{EntryChange, EntryScope, OwnershipRules, Requirement, Subj
 
 /// Ownership rules for all shared entries.
 pub const OWNERSHIP_RULES: OwnershipRules = OwnershipRules {
-    prefixes: HISTORY_PREFIXES.split_at(HISTORY_PREFIXES.len() - 1).0,
+    prefixes: HISTORY_PREFIXES.split_at(HISTORY_PREFIXES.len() - 2).0,
     history_prefixes: &HISTORY_PREFIXES,
     classify: scope_of,
     classify_change: requirements,
@@ -39,8 +39,9 @@ pub const KUBERNETES_OWNERSHIP_RULES: OwnershipRules = OwnershipRules {
     ..OWNERSHIP_RULES
 };
 
-/// Key prefixes of entries with a long history. The last one is for notes about changes, which every sidecar may write.
-const HISTORY_PREFIXES: [&str; 7] = [
+/// Key prefixes of entries with a long history. The last two are among Outrigger's own keys: notes about changes, which
+/// every sidecar may write, and the entries for tasks, which only the operator may.
+const HISTORY_PREFIXES: [&str; 8] = [
     RecordKind::Intention.prefix(),
     RecordKind::Route.prefix(),
     RecordKind::Policy.prefix(),
@@ -48,6 +49,7 @@ const HISTORY_PREFIXES: [&str; 7] = [
     RecordKind::Canary.prefix(),
     ROLLOUTS,
     BUNDLE_KEY,
+    RecordKind::Task.prefix(),
 ];
 
 /// Opens the keys below `outrigger/` that `apply` writes.
@@ -81,7 +83,7 @@ fn scope_of(key: &str, value: &[u8]) -> EntryScope {
         RecordKind::Canary if record.canary_target() != Some(CanaryTarget::Tags) => None,
         RecordKind::Policy | RecordKind::Canary => Some(record.name.to_string()),
         RecordKind::Intention | RecordKind::Limit => record.sole_destination(),
-        RecordKind::Route => None,
+        RecordKind::Route | RecordKind::Task => None,
     });
     // Name prefixes and invalid entries may affect any service.
     let owner = service.filter(|name| is_name(name, "")).map_or(Subject::MultipleServices, Subject::Service);

@@ -98,6 +98,7 @@ impl Change {
         let field = |key: &str| [&before, &after].map(|entry| entry[key].as_str()).into_iter().flatten();
         match kind {
             RecordKind::Route => return Some(change.for_route(name, [&before, &after])),
+            RecordKind::Task => return None,
             RecordKind::Policy => change.services = vec![name.to_string()],
             RecordKind::Canary => {
                 change.topics = vec![Topic::Route];

@@ -74,7 +74,8 @@ impl ConfigFile<'_> {
                 "  inbound: { enabled: false } # no application is offered here".to_owned(),
             ),
         };
-        let tags: BTreeMap<_, _> = self.machine.tags.iter().cloned().collect_map();
+        let tags: BTreeMap<_, _> =
+            self.machine.tags.iter().cloned().chain(self.settings.tags.clone()).collect_map();
         let tags: Vec<_> =
             tags.iter().map(|(name, value)| format!("{}: {}", quote(name), quote(value))).collect();
         let tags =

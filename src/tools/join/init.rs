@@ -93,6 +93,7 @@ pub(super) fn found(args: &InitArgs, origin: Origin) -> Result<Settings, Failure
         role: Role::Founder,
         encrypts_store: false,
         common: BTreeMap::new(),
+        tags: BTreeMap::new(),
     };
     setup.finish(&ConfigFile { settings: &settings, machine, layout: &layout, ip }, origin)?;
     Ok(settings)

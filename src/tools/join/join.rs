@@ -5,17 +5,18 @@ use std::{net::SocketAddr, time::Duration};
 
 use super::{
     capture,
-    contact::Contact,
+    contact::{Contact, Request},
     file::{AUTHORITY_KEY, ConfigFile, GOSSIP_KEY, IDENTITY, MESH, STORE_KEY},
     instance::Placed,
     machine::{self, Machine},
+    platform::PlatformToken,
     setup::{Origin, Setup, in_the_way, new_secret, read_configuration, write_line},
-    token::TokenArgs,
+    token::{Ticket, TokenArgs},
     waiting::Waiting,
 };
 use outrigger_authority::{
     ServerList,
-    joining::{JoinRequest, Role, Settings, Welcome},
+    joining::{JoinRequest, Role, Settings, TaskRequest, Welcome},
 };
 use outrigger_config::Config;
 use outrigger_console::{
@@ -34,7 +35,7 @@ use outrigger_rt::{clock, files::Existing};
 use outrigger_trust::{Roots, Signed, Trust, core::versions::Version as _};
 use outrigger_types::error_chain;
 
-/// Join a mesh with a token from `outrigger invite`
+/// Join a mesh with a token from `outrigger invite`, or with that of a platform
 #[derive(clap::Args, Clone, Debug)]
 #[command(
     after_help = "Writes outrigger.yaml, the certificate and the keys of the mesh. It writes all of them or none, and\n\
@@ -45,14 +46,15 @@ use outrigger_types::error_chain;
                   quorum.\n\n\
                         Examples:\n  \
                         outrigger join 10.0.0.1:15012 --token ort1.… --app 127.0.0.1:8080\n  \
-                        outrigger join mesh.internal --token-file /run/secrets/web.token --app 127.0.0.1:8080"
+                        outrigger join mesh.internal --token-file /run/secrets/web.token --app 127.0.0.1:8080\n  \
+                        outrigger join mesh.internal --pin 3f1c… --token-file /run/secrets/oidc.jwt --app 127.0.0.1:8080"
 )]
 pub struct JoinArgs {
     /// Servers of the mesh: HOST[:PORT], separated by commas
     #[arg(value_name = "ADDRESS", env = "OUTRIGGER_JOIN")]
     servers: String,
     #[command(flatten)]
-    token: TokenArgs,
+    pub(super) token: TokenArgs,
     #[command(flatten)]
     pub(super) machine: Machine,
     /// Fail unless the token is for this service
@@ -115,6 +117,7 @@ pub(super) fn become_member(args: &JoinArgs, origin: Origin) -> Result<Settings,
         },
         service: args.service.clone(),
         attempt: setup.attempt.clone(),
+        former: None,
     };
     let mut answer = args.apply(applicant, &mut setup.may_be_counted)?;
     args.add_given_servers(&mut answer.welcome.settings)?;
@@ -174,8 +177,14 @@ fn rejoin_if_needed(args: &JoinArgs, config: &Config) -> Result<bool, Failure> {
     let attempt = secrets::read(&marker, MAX_ATTEMPT).or_else(|_| new_secret())?.trim().to_owned();
     write_line(&marker, &attempt, Existing::Replace)?;
     let service = params.own.service().map(str::to_owned);
-    let applicant =
-        Applicant { node: mesh.node.to_string(), if_name_is_taken: NameClash::Keep, service, attempt };
+    let former = MachineKey::read(path).ok().flatten();
+    let applicant = Applicant {
+        node: mesh.node.to_string(),
+        if_name_is_taken: NameClash::Keep,
+        service,
+        attempt,
+        former,
+    };
     let Answer { welcome, identity, keys, machine_key } = args.apply(applicant, &mut false)?;
     let operator_key = config.admin.access.operator.map(|key| key.to_string());
     // Either may have been replaced while this machine was off.
@@ -185,6 +194,10 @@ fn rejoin_if_needed(args: &JoinArgs, config: &Config) -> Result<bool, Failure> {
         let error = "this machine is set up for another mesh: its `admin.operator_token` or `mtls.trust_domain` differs";
         return Err(Failure::new(exit::CONFLICT, error)
             .with_hint("to move it, remove its files and join with a new token"));
+    }
+    if args.token.is_of_task() && welcome.settings.node != *mesh.node {
+        let error = format!("these are the files of `{}`, and this task would have another name", mesh.node);
+        return Err(Failure::new(exit::CONFLICT, error).with_hint("start it with an empty directory"));
     }
     if let Some(data_dir) = &mesh.data_dir {
         write_keyring(data_dir, &keys)?;
@@ -210,10 +223,13 @@ pub(super) fn rejoin_or_return(mut args: JoinArgs, config: &Config) -> Result<()
         return rejoin_if_needed(&args, config).map(drop);
     }
     args.timeout = args.timeout.map(|timeout| timeout.min(PATIENCE));
-    if rejoin_if_needed(&args, config).is_err() {
+    if let Err(failure) = rejoin_if_needed(&args, config) {
         note(
             "the certificate has expired, and the token gives no new one; asking with the key of this machine",
         );
+        if args.token.is_of_task() {
+            note(failure.text);
+        }
     }
     Ok(())
 }
@@ -229,6 +245,8 @@ struct Applicant {
     if_name_is_taken: NameClash,
     service: Option<String>,
     attempt: String,
+    /// The key of the machine that it has been so far.
+    former: Option<MachineKey>,
 }
 
 /// What a server has sent, with the private key.
@@ -256,9 +274,13 @@ impl Answer {
 
 impl JoinArgs {
     fn apply(&self, applicant: Applicant, may_be_counted: &mut bool) -> Result<Answer, Failure> {
-        let (servers, token) = (self.servers()?, self.token.read()?);
+        let servers = self.servers()?;
+        let token = match self.token.read()? {
+            Ticket::Invitation(token) => token,
+            Ticket::Platform(token, pin) => return self.apply_as_task(applicant, token, pin),
+        };
         let KeyRequest { key, request: csr } = KeyRequest::naming(None)?;
-        let Applicant { node, if_name_is_taken, service, attempt } = applicant;
+        let Applicant { node, if_name_is_taken, service, attempt, .. } = applicant;
         let machine_key = MachineKey::from_secret(&attempt);
         let machine = Some(machine_key.prove(&csr));
         // The server must not learn the secret of the key.
@@ -274,7 +296,34 @@ impl JoinArgs {
             time: 0,
         };
         let patience = self.timeout.unwrap_or(PATIENCE);
-        let contact = Contact { servers: &servers, pins: token.pins(), request, patience, may_be_counted };
+        let contact = Contact {
+            servers: &servers,
+            pins: token.pins(),
+            request: Request::Invited(request),
+            patience,
+            may_be_counted,
+        };
+        let welcome = contact.run(&Waiting::new(&self.machine))?;
+        Ok(Answer { machine_key: Some(machine_key), ..Answer::new(welcome, &key)? })
+    }
+
+    /// A task has its name from its key, so it keeps that when it joins again.
+    fn apply_as_task(
+        &self,
+        applicant: Applicant,
+        token: PlatformToken,
+        pin: Fingerprint,
+    ) -> Result<Answer, Failure> {
+        let KeyRequest { key, request: csr } = KeyRequest::naming(None)?;
+        let Applicant { node, service, attempt, former, .. } = applicant;
+        let machine_key = former.unwrap_or_else(|| MachineKey::from_secret(&attempt));
+        let machine = machine_key.prove(&csr);
+        let request =
+            Request::Task(TaskRequest { token: String::new(), csr, node, service, machine, time: 0 }, token);
+        let (servers, patience) = (self.servers()?, self.timeout.unwrap_or(PATIENCE));
+        // Its token has no uses to count.
+        let contact =
+            Contact { servers: &servers, pins: &[pin], request, patience, may_be_counted: &mut false };
         let welcome = contact.run(&Waiting::new(&self.machine))?;
         Ok(Answer { machine_key: Some(machine_key), ..Answer::new(welcome, &key)? })
     }

@@ -10,11 +10,14 @@ mod instance;
 mod invite;
 mod join;
 mod machine;
+mod platform;
 mod replication;
 mod setup;
 mod token;
 mod variables;
 mod waiting;
+
+use outrigger_types::SERVER_SERVICE;
 
 pub use self::{
     init::{InitArgs, init},
@@ -23,6 +26,3 @@ pub use self::{
     replication::{catch_up, confirm_replication, in_step_with_store, revoke_token},
     variables::configuration_file,
 };
-
-/// The service of a server that stands beside no application.
-const SERVER_SERVICE: &str = "mesh-server";

@@ -71,6 +71,10 @@ pub fn configuration_file(dir: Option<&Path>) -> Result<PathBuf, Failure> {
         if is_set_up {
             let mut settings = saved(&layout, args.service.as_deref())?;
             args.add_given_servers(&mut settings)?;
+            if args.token.is_of_task() {
+                // That was only the start of its name.
+                args.machine.node = None;
+            }
             rewrite(&settings, &args.machine)?;
             rejoin_or_return(args, &read_configuration(&layout.file())?)?;
         } else {

@@ -102,6 +102,7 @@ fn admin_address(machine: &Machine) -> Option<EndpointAddress> {
         role: if is_server { Role::Server } else { Role::Client },
         encrypts_store: false,
         common: BTreeMap::new(),
+        tags: BTreeMap::new(),
     };
     let file = ConfigFile {
         settings: &settings,

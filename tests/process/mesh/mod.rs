@@ -29,3 +29,4 @@ mod store_impostors;
 pub(crate) mod store_quotas;
 mod store_servers;
 mod store_start;
+mod tasks;

@@ -39,7 +39,7 @@ use super::{
 };
 use crate::{
     MachineKey,
-    names::{MachineId, NodeName, Serial},
+    names::{MachineId, NodeName, Serial, TokenId},
 };
 use outrigger_types::{Live, SpiffeId, TrustDomain};
 
@@ -93,6 +93,8 @@ pub struct Authority {
     terms: Live<Terms>,
     /// The certificates of disposable members that the store no longer has, as of the last merge.
     pub(super) forgotten: Live<HashSet<Serial>>,
+    /// The entries that admit tasks, as of the last read of the store.
+    pub(super) entries: Live<HashSet<TokenId>>,
     /// The last content of the state file, parsed. Each member's check-in reads it, and it grows with the members.
     parsed: Mutex<Option<(Vec<u8>, CaState)>>,
 }
@@ -169,6 +171,7 @@ impl Authority {
                 trust_domain: trust_domain.clone(),
                 terms,
                 forgotten: Live::new(Arc::default()),
+                entries: Live::new(Arc::default()),
                 parsed: Mutex::default(),
             },
         ))
@@ -191,6 +194,7 @@ impl Authority {
             trust_domain,
             terms: Live::new(Arc::default()),
             forgotten: Live::new(Arc::default()),
+            entries: Live::new(Arc::default()),
             parsed: Mutex::default(),
         })
     }

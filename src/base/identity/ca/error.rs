@@ -238,6 +238,9 @@ pub enum TokenError {
     /// The token gives only a certificate.
     #[error("it is from `outrigger ca token create`, and gives only a certificate")]
     NoInvitation,
+    /// The name or the key of a task is that of another member.
+    #[error("the name or the files of this task are those of another member")]
+    OtherMember,
     /// The client expects another service than that of the token.
     #[error("it is for another service")]
     OtherService,

@@ -62,7 +62,9 @@ impl Roll {
         let is_its =
             |token: &Token| invitation.map_or_else(|| token.adopts(service, node), |id| id == token.id);
         let recorded = self.by_name.get(&(service.to_owned(), node.to_owned()));
-        recorded.map_or_else(|| self.invitations.iter().any(is_its), |member| member.is_disposable)
+        let was_admitted_so =
+            || invitation.is_some_and(TokenId::is_of_entry) || self.invitations.iter().any(is_its);
+        recorded.map_or_else(was_admitted_so, |member| member.is_disposable)
     }
 }
 

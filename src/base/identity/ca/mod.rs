@@ -40,7 +40,7 @@ pub use files::make_directory;
 pub use gone::{Enrolled, Forgetting, Holder, Roll};
 pub use issue::{CertificateSpec, Issued, Presented, Signed, check_output, write_public};
 pub use kind::{FIRST_TTL, Kind};
-pub use pods::{PodCandidate, Proposal};
+pub use pods::{Bearer, PodCandidate, Proposal};
 pub use renewal::{Known, Proof, RenewalCase};
 pub use replica::{Merged, RECORDS_PREFIX, Record, ReplicaNote};
 pub use root::SKEW;

@@ -107,7 +107,8 @@ impl Authority {
         let now = Stamp::from(now);
         let key = csr::public_key(request, Some(&presented.identity)).map_err(CaError::Request)?;
         self.sign_and_record(now, |state| {
-            let earlier = predecessor(state, presented, proof, (&self.terms(), &self.forgotten.load()), now);
+            let known = (&*self.terms(), &*self.forgotten.load(), &*self.entries.load());
+            let earlier = predecessor(state, presented, proof, known, now);
             let earlier = earlier.map_err(CaError::Renewal)?;
             let claim = match (earlier.machine(), proof.machine) {
                 (None, Some(machine)) if !earlier.is_disposable() => Some(machine.in_claim(earlier.claim)),
@@ -135,7 +136,7 @@ fn predecessor(
     state: &CaState,
     presented: &Presented,
     proof: Proof,
-    (terms, forgotten): (&Terms, &HashSet<Serial>),
+    (terms, forgotten, entries): (&Terms, &HashSet<Serial>, &HashSet<TokenId>),
     now: Stamp,
 ) -> Result<Leaf, RenewalError> {
     let shown = presented.to_leaf();
@@ -165,7 +166,7 @@ fn predecessor(
         if latest.or(recorded).is_some_and(|leaf| !forgotten.contains(&leaf.serial)) {
             // After a restart it has only its first certificate.
             case.expired_for = expired_for.filter(|_| !has_machine_key);
-        } else if !may_return(state, presented, &case, earlier.invitation()) {
+        } else if !may_return(state, presented, &case, earlier.invitation(), entries) {
             return Err(RenewalError::Ended);
         }
     }
@@ -180,9 +181,11 @@ fn may_return(
     presented: &Presented,
     case: &RenewalCase,
     invitation: Option<TokenId>,
+    entries: &HashSet<TokenId>,
 ) -> bool {
     let is_from_memory = presented.disposable.is_some_and(|disposable| !disposable.is_first);
     let is_revoked =
-        state.tokens.iter().any(|token| Some(token.id) == invitation && token.revoked_at.is_some());
+        state.tokens.iter().any(|token| Some(token.id) == invitation && token.revoked_at.is_some())
+            || invitation.is_some_and(|id| id.is_of_entry() && !entries.contains(&id));
     case.has_machine_key && !is_revoked && (is_from_memory || case.expired_for.is_none())
 }

@@ -5,6 +5,7 @@ mod disposable;
 mod machines;
 mod pins;
 mod replicas;
+mod tasks;
 
 use std::{
     collections::HashSet,

@@ -5,6 +5,7 @@ mod jwk;
 
 use std::{
     fmt,
+    net::IpAddr,
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, PoisonError,
@@ -13,15 +14,16 @@ use std::{
     time::Duration,
 };
 
+use http::{Uri, uri::Scheme};
 use jsonwebtoken::{Algorithm, DecodingKey};
 use serde_json::Value;
 use tokio::sync::Notify;
 
 use super::{Refusal, json};
 use crate::{
-    FileError,
+    FileError, TlsVersion,
     bounded_file::{self, Readers},
-    external::ExternalTlsParams,
+    external::{ExternalTlsParams, Roots},
     sha256,
 };
 use outrigger_types::{Live, counted, decode_text, secret_line};
@@ -52,7 +54,50 @@ pub struct UrlSource {
     pub refresh: Duration,
 }
 
+/// Why keys cannot be fetched from a URL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UrlError {
+    /// It has no scheme or no host, or has a user or a fragment.
+    #[error("expected `https://host/path`")]
+    Malformed,
+    /// Others on the network could replace the keys.
+    #[error("expected `https`; `http` is only allowed on this machine")]
+    WithoutTls,
+}
+
 impl UrlSource {
+    /// Parses a URL whose server one of `roots` vouches for. The result is not refreshed by time.
+    ///
+    /// # Errors
+    /// See [`UrlError`].
+    pub fn parse(text: &str, roots: Roots) -> Result<Self, UrlError> {
+        let uri = text.parse::<Uri>().ok().filter(|_| !text.contains('#')).ok_or(UrlError::Malformed)?;
+        let (scheme, authority) = uri.scheme().zip(uri.authority()).ok_or(UrlError::Malformed)?;
+        if authority.as_str().contains('@') {
+            return Err(UrlError::Malformed);
+        }
+        let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_ascii_lowercase();
+        let is_https = *scheme == Scheme::HTTPS;
+        let is_loopback =
+            host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
+        if !is_https && (*scheme != Scheme::HTTP || !is_loopback) {
+            return Err(UrlError::WithoutTls);
+        }
+        let server_name = Some(host.as_str().into());
+        Ok(Self {
+            host: host.into(),
+            port: authority.port_u16().unwrap_or(if is_https { 443 } else { 80 }),
+            target: uri.path_and_query().map_or("/", |target| target.as_str()).into(),
+            tls: is_https.then_some(ExternalTlsParams {
+                server_name,
+                roots,
+                client: None,
+                min_version: TlsVersion::V12,
+            }),
+            refresh: Duration::MAX,
+        })
+    }
+
     /// Returns host and port as in a URL: an IPv6 address in brackets, without the default port.
     pub fn authority(&self) -> String {
         let default_port = if self.tls.is_some() { 443 } else { 80 };

@@ -12,7 +12,7 @@ mod token;
 mod verified;
 mod verifier;
 
-pub use keys::{IssuerKeys, KeySet, KeySetError, KeySource, Update, UrlSource, read_keys};
+pub use keys::{IssuerKeys, KeySet, KeySetError, KeySource, Update, UrlError, UrlSource, read_keys};
 pub use refusal::Refusal;
 pub use token::Token;
 pub use verified::Verified;

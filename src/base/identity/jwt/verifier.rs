@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 use super::{
     KeySource, Token,
     cache::Cache,
-    keys::{IssuerKeys, Key},
+    keys::{IssuerKeys, Key, KeySet},
     refusal::Refusal,
     verified::Verified,
 };
@@ -231,26 +231,13 @@ impl Issuer {
             return Err(Refusal::TooLarge);
         }
         let keys = self.keys.load();
-        let key_id = token.key_id.as_deref();
-        let candidates = keys.candidates(key_id, token.algorithm).inspect_err(|refusal| {
-            if *refusal == Refusal::UnknownKey {
+        token.check_signature(&keys).inspect_err(|refusal| {
+            // The signing key may be new. Without key IDs, a wrong signature is the only indication.
+            let is_unnamed = *refusal == Refusal::Signature && !keys.contains_id(token.key_id.as_deref());
+            if *refusal == Refusal::UnknownKey || is_unnamed {
                 on_unknown_key(&self.keys);
             }
         })?;
-        let message = token.message.as_bytes();
-        let verifies = |key: &&Key| {
-            let verified =
-                jsonwebtoken::crypto::verify(token.signature, message, &key.decoding_key, token.algorithm);
-            // An error means that the key is unusable.
-            verified.unwrap_or(false)
-        };
-        if !candidates.iter().take(MAX_KEYS_TRIED).any(verifies) {
-            if !keys.contains_id(key_id) {
-                // The signing key may be new. Without key IDs, this is the only indication.
-                on_unknown_key(&self.keys);
-            }
-            return Err(Refusal::Signature);
-        }
         if !params.audiences.is_empty() && !has_audience(&token.payload, &params.audiences)? {
             return Err(Refusal::Audience);
         }
@@ -273,6 +260,40 @@ impl Issuer {
             valid_until: until,
         };
         Ok((verified, keys.version))
+    }
+}
+
+impl Token<'_> {
+    /// Returns its claims if one of `keys` has signed it and it is valid `now`. The clock of its issuer may be `ahead`, but
+    /// its end has no leeway. The caller checks issuer and audience.
+    ///
+    /// # Errors
+    /// See [`Refusal`].
+    pub fn verify(&self, keys: &KeySet, ahead: Duration, now: SystemTime) -> Result<Claims, Refusal> {
+        let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+        self.check_signature(keys)?;
+        if self.expiry().is_some_and(|end| now >= end) {
+            return Err(Refusal::Expired);
+        }
+        lifetime(&self.payload, ahead.as_secs(), now)?;
+        flatten(&self.payload)
+    }
+
+    /// The end that it claims, in seconds since 1970.
+    pub fn expiry(&self) -> Option<u64> {
+        seconds(&self.payload, "exp").ok()?
+    }
+
+    fn check_signature(&self, keys: &KeySet) -> Result<(), Refusal> {
+        let candidates = keys.candidates(self.key_id.as_deref(), self.algorithm)?;
+        let message = self.message.as_bytes();
+        let verifies = |key: &&Key| {
+            let verified =
+                jsonwebtoken::crypto::verify(self.signature, message, &key.decoding_key, self.algorithm);
+            // An error means that the key is unusable.
+            verified.unwrap_or(false)
+        };
+        if candidates.iter().take(MAX_KEYS_TRIED).any(verifies) { Ok(()) } else { Err(Refusal::Signature) }
     }
 }
 

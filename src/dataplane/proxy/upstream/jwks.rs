@@ -4,15 +4,13 @@
 //! Keys are replaced as a whole or not at all. If a source fails, the old keys stay in use. A token with an unknown key
 //! is rejected and triggers an earlier refresh.
 
-mod fetch;
-
 use std::{sync::Arc, time::Duration};
 
 use rustc_hash::FxHashMap;
 use tokio::{sync::watch, task::AbortHandle};
 
-use self::fetch::FetchError;
 use crate::message::error::causes;
+use outrigger_client::key_sets::{self, FetchError};
 use outrigger_identity::jwt::{
     Issuer, IssuerKeys, KeySet, KeySetError, KeySource, Update, Verifier, read_keys,
 };
@@ -151,7 +149,7 @@ impl Refresher {
 
     async fn load(&self) -> Result<KeySet, RefreshError> {
         if let KeySource::Url(url) = &self.source {
-            let body = fetch::get(url).await?;
+            let body = key_sets::get(url).await?;
             return Ok(KeySet::from_jwks(&body)?);
         }
         let source = self.source.clone();

@@ -4,6 +4,7 @@
 mod join;
 mod pod;
 mod renewal;
+mod task;
 
 use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -19,7 +20,7 @@ use crate::{
     joining::Explanation,
     protocol::{
         BUNDLE_PATH, BundleResponse, CERTIFICATES_PATH, IN_USE_PARAM, JOIN_PATH, LAST_KNOWN_QUERY,
-        MAX_REQUEST, PODS_PATH, RECORD_FIELD, ROOTS_PATH, SigningRequest, SigningResponse,
+        MAX_REQUEST, PODS_PATH, RECORD_FIELD, ROOTS_PATH, SigningRequest, SigningResponse, TASKS_PATH,
     },
     schedule::is_overdue,
     with_cause,
@@ -104,6 +105,13 @@ pub(super) async fn handle(
             kind = CaRequest::Join;
             pod::handle(shared, source, request).await
         }
+        (&Method::POST, TASKS_PATH) => {
+            kind = CaRequest::Join;
+            match limit_rate(shared, None, source) {
+                Ok(()) => task::handle(shared, request).await,
+                Err(rejection) => Err(rejection),
+            }
+        }
         (&Method::GET, ROOTS_PATH) => {
             kind = CaRequest::Bundle;
             handle_roots(shared)
@@ -123,7 +131,7 @@ pub(super) async fn handle(
         Err(CaRejection { status, result, reason, hint }) => {
             shared.metrics.record_request(kind, result);
             tracing::warn!(%peer, caller, result = result.as_str(), reason, "certificate authority rejected a request");
-            let explained = [JOIN_PATH, PODS_PATH]
+            let explained = [JOIN_PATH, PODS_PATH, TASKS_PATH]
                 .contains(&&*path)
                 .then(|| json(&Explanation { error: reason, hint }).ok());
             respond(status, explained.flatten().unwrap_or(Bytes::from_static(b"{}")))

@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::{
     ServerList,
     joining::{Explanation, Welcome},
-    review::PodAdmission,
+    review::{PodAdmission, TaskReviewer},
 };
 use outrigger_identity::ca::{CaError, Candidate, PodCandidate, Signed};
 
@@ -21,15 +21,17 @@ pub struct Orders {
     pub syncs: mpsc::Receiver<oneshot::Sender<Result<(), String>>>,
     /// Decide about a candidate.
     pub candidates: mpsc::Receiver<(Candidate, oneshot::Sender<Decision>)>,
-    /// Admit a pod.
+    /// Admit a pod or a task.
     pub pods: mpsc::Receiver<(PodOrder, oneshot::Sender<Decision>)>,
     /// Until this is set, pods are told to try again.
     pub pod_admission: Arc<OnceLock<PodAdmission>>,
+    /// Until this is set, tasks are told to try again.
+    pub task_reviewer: Arc<OnceLock<Arc<dyn TaskReviewer>>>,
     /// The list that goes out with the trust bundle; none until this is set.
     pub server_list: Arc<OnceLock<watch::Receiver<Option<ServerList>>>>,
 }
 
-/// A pod that is to become a member.
+/// A pod or a task that is to become a member.
 pub struct PodOrder {
     /// Its request, with the names from the review of its token.
     pub candidate: PodCandidate,
@@ -57,6 +59,7 @@ pub(super) struct OrderSender {
     candidates: mpsc::Sender<(Candidate, oneshot::Sender<Decision>)>,
     pods: mpsc::Sender<(PodOrder, oneshot::Sender<Decision>)>,
     pod_admission: Arc<OnceLock<PodAdmission>>,
+    task_reviewer: Arc<OnceLock<Arc<dyn TaskReviewer>>>,
     server_list: Arc<OnceLock<watch::Receiver<Option<ServerList>>>>,
 }
 
@@ -64,21 +67,33 @@ impl OrderSender {
     pub(super) fn new(capacity: usize) -> (Self, Orders) {
         let (syncs, candidates) = (mpsc::channel(capacity), mpsc::channel(capacity));
         let (pods, pod_admission) = (mpsc::channel(capacity), Arc::default());
-        let server_list = Arc::default();
+        let (task_reviewer, server_list) = (Arc::default(), Arc::default());
         (
             Self {
                 syncs: syncs.0,
                 candidates: candidates.0,
                 pods: pods.0,
                 pod_admission: Arc::clone(&pod_admission),
+                task_reviewer: Arc::clone(&task_reviewer),
                 server_list: Arc::clone(&server_list),
             },
-            Orders { syncs: syncs.1, candidates: candidates.1, pods: pods.1, pod_admission, server_list },
+            Orders {
+                syncs: syncs.1,
+                candidates: candidates.1,
+                pods: pods.1,
+                pod_admission,
+                task_reviewer,
+                server_list,
+            },
         )
     }
 
     pub(super) fn pod_admission(&self) -> Option<&PodAdmission> {
         self.pod_admission.get()
+    }
+
+    pub(super) fn task_reviewer(&self) -> Option<&dyn TaskReviewer> {
+        self.task_reviewer.get().map(|reviewer| &**reviewer)
     }
 
     pub(super) fn server_list(&self) -> Option<ServerList> {

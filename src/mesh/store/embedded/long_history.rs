@@ -21,7 +21,7 @@ use crate::{
     raft::Node,
 };
 use outrigger_store_core::kv::long_history::LongHistory;
-use outrigger_types::Live;
+use outrigger_types::{Live, RecordKind};
 
 /// Name of the file.
 pub(crate) const FILE: &str = "history.redb";
@@ -198,10 +198,12 @@ impl HistoryStore {
             let mut after = from;
             while after < until {
                 let query = Query::Changes { prefix: (*prefix).to_owned(), after, wait_ms: 0 };
-                let QueryResult::Changes(changes, to) =
-                    store.query_other_servers(&query, Level::AtLeast(until)).await?
-                else {
-                    return Err(HistoryGap::Unknown);
+                let (changes, to) = match store.query_other_servers(&query, Level::AtLeast(until)).await {
+                    Ok(QueryResult::Changes(changes, to)) => (changes, to),
+                    Ok(_) => return Err(HistoryGap::Unknown),
+                    // Servers of release 0.5 keep none of these, which must not end the history of all others.
+                    Err(HistoryGap::Before(_)) if *prefix == RecordKind::Task.prefix() => break,
+                    Err(gap) => return Err(gap),
                 };
                 if to <= after {
                     break;

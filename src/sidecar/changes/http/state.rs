@@ -145,8 +145,8 @@ async fn diff(store: &Store, from: Option<Moment>, to: Moment) -> Result<SharedD
 async fn log(store: &Store, limit: usize) -> Result<SharedLog, Problem> {
     let now = resolve(store, Moment::Now).await?;
     let oldest = oldest(store).await?;
-    let [one, two, three, four, five] = RecordKind::ALL.map(RecordKind::prefix);
-    let events = history_of(store, &[one, two, three, four, five, ROLLOUTS], oldest, now).await?;
+    let prefixes = [&RecordKind::ALL.map(RecordKind::prefix)[..], &[ROLLOUTS]].concat();
+    let events = history_of(store, &prefixes, oldest, now).await?;
     let latest = events.get(events.len().saturating_sub(limit)..).unwrap_or_default();
     let before = latest.first().map_or(now, |first| Revision(first.revision.0.saturating_sub(1)));
     let bundles = bundle::between(store, before, now).await;
@@ -190,7 +190,13 @@ async fn entries_within(
     for kind in RecordKind::ALL {
         let mut scan = Scan { prefix: kind.prefix().to_owned(), after: None, limit: PAGE_SIZE };
         loop {
-            let page = store.scan_at(revision, &scan).await.map_err(history_error)?;
+            let page = match store.scan_at(revision, &scan).await {
+                // A server of release 0.5 keeps no long history of them, so they count as unchanged.
+                Err(StoreError::Compacted { .. }) if kind == RecordKind::Task => {
+                    store.scan(&scan, Level::Strong).await?
+                }
+                page => page.map_err(history_error)?,
+            };
             // Canaries stay after they have ended, and must not keep anything else from being changed.
             for (key, entry) in page.entries.iter().filter(|_| kind != RecordKind::Canary) {
                 (count, bytes) = (count + 1, bytes + key.as_str().len() + entry.value.len());
@@ -228,7 +234,11 @@ async fn history_of(
     for prefix in prefixes {
         let mut cursor = after;
         while cursor < to {
-            let (changes, reached) = store.changes(prefix, cursor).await.map_err(history_error)?;
+            let (changes, reached) = match store.changes(prefix, cursor).await {
+                // As in `entries_within`.
+                Err(StoreError::Compacted { .. }) if *prefix == RecordKind::Task.prefix() => break,
+                changes => changes.map_err(history_error)?,
+            };
             if reached <= cursor {
                 break;
             }

@@ -306,7 +306,7 @@ impl<'r> Reports<'r> {
 /// Whether a rollout may write this key. The leader writes on behalf of the author, whose permission was only checked
 /// for such keys.
 fn is_writable(key: &Key) -> bool {
-    Record::from_key(key.as_str(), Bytes::new()).is_some() || key.as_str().starts_with(APPLIED_PREFIX)
+    Record::from_any_key(key.as_str(), Bytes::new()).is_some() || key.as_str().starts_with(APPLIED_PREFIX)
 }
 
 /// Changes that wait for their counts.

@@ -147,6 +147,7 @@ fn named<'r>(
                     .extend(succession.receivers(name).iter().chain([name]).map(ToString::to_string));
             }
             RecordKind::Intention | RecordKind::Limit => drop(filter.inbound.insert(local.to_owned())),
+            RecordKind::Task => {}
         }
     }
     filter

@@ -78,7 +78,7 @@ async fn history(store: &Store, applied: Revision) -> Result<Vec<Write>, StoreEr
         after => after?,
     };
     let mut writes = Vec::new();
-    for kind in RecordKind::ALL {
+    for kind in RecordKind::APPLIED {
         let (changes, _) = store.changes(kind.prefix(), after).await?;
         writes.extend(changes.iter().filter(|change| change.revision <= applied).map(Write::of));
     }

@@ -18,8 +18,8 @@ use outrigger_process::records::StoredRecord;
 use outrigger_store_core::key::Revision;
 
 /// Prefixes of the watched keys.
-pub(super) const PREFIXES: [&str; RecordKind::ALL.len() + 1] = {
-    let [one, two, three, four, five] = RecordKind::ALL;
+pub(super) const PREFIXES: [&str; RecordKind::APPLIED.len() + 1] = {
+    let [one, two, three, four, five] = RecordKind::APPLIED;
     [one.prefix(), two.prefix(), three.prefix(), four.prefix(), five.prefix(), ROLLOUTS]
 };
 

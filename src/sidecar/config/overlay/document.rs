@@ -15,7 +15,7 @@ pub fn shared_yaml(records: &[Record]) -> String {
     let kinds = RecordKind::IN_DOCUMENTS.into_iter().filter_map(|kind| {
         let of_kind = records.iter().filter(|record| record.kind == kind);
         let named: Map<String, Value> = of_kind.map(|one| (one.name.to_string(), entry(one))).collect();
-        let kind = kind.prefix().trim_end_matches('/');
+        let kind = kind.section();
         (!named.is_empty()).then(|| yaml::write(&json!({ kind: named }))).flatten()
     });
     kinds.collect()

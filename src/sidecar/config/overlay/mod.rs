@@ -26,6 +26,7 @@ mod shared_file;
 mod source_map;
 mod subject;
 mod succession;
+mod tasks;
 #[cfg(test)]
 mod tests;
 mod tree_edit;
@@ -163,9 +164,15 @@ impl Record {
         yaml::read(std::str::from_utf8(&self.text).ok()?, &mut report).filter(|_| report.is_empty())
     }
 
-    /// Returns the record for a key of the store; `None` if the key is not for a record.
+    /// Returns the record for a key of the store; `None` unless sidecars apply such records.
     pub fn from_key(key: &str, text: Bytes) -> Option<Self> {
         let (kind, name) = RecordKind::from_key(key)?;
+        Some(Self::new(kind, name.into(), text))
+    }
+
+    /// Like [`Record::from_key`], for all kinds.
+    pub fn from_any_key(key: &str, text: Bytes) -> Option<Self> {
+        let (kind, name) = RecordKind::from_any_key(key)?;
         Some(Self::new(kind, name.into(), text))
     }
 
@@ -352,6 +359,12 @@ impl Base {
             let (Some(record), Some(status)) = (records.get(index), statuses.get_mut(index)) else {
                 continue;
             };
+            if record.kind == RecordKind::Task {
+                if checked.contains(&record) {
+                    *status = tasks::status(record);
+                }
+                continue;
+            }
             // No number of them may keep a record for this service from being read.
             if succession.is_for_others(record, &self.bundle().directory.local.name)
                 && !checked.contains(&record)
@@ -421,6 +434,7 @@ impl Base {
                 candidate.is_selected && succession.names(&candidate.name).into_iter().any(is_called)
             }
             RecordKind::Route | RecordKind::Intention | RecordKind::Limit => candidate.applies_here,
+            RecordKind::Task => false,
         }
     }
 

@@ -59,6 +59,7 @@ impl<'a> PodNeeds<'a> {
             RecordKind::Route | RecordKind::Policy => is_selected,
             // They tell which idempotency records belong together.
             RecordKind::Canary => true,
+            RecordKind::Task => false,
         }
     }
 
@@ -102,7 +103,7 @@ impl<'a> PodNeeds<'a> {
                     .chain(route.get("mirror").into_iter().flat_map(Node::one_or_more));
                 hosts.iter().chain(targets.filter_map(|target| target.get("service"))).map(text).collect()
             }
-            RecordKind::Intention | RecordKind::Limit | RecordKind::Canary => return None,
+            RecordKind::Intention | RecordKind::Limit | RecordKind::Canary | RecordKind::Task => return None,
         };
         let service = |name: Option<&'r str>| {
             let (name, namespace) =

@@ -9,7 +9,7 @@ impl Record {
         let keys: &[&'static str] = match self.kind {
             RecordKind::Policy => &[CONCURRENCY, "wait_for_instance"],
             RecordKind::Route => &["failover"],
-            RecordKind::Intention | RecordKind::Limit | RecordKind::Canary => return None,
+            RecordKind::Intention | RecordKind::Limit | RecordKind::Canary | RecordKind::Task => return None,
         };
         let find = |node: &Node| {
             let is_auto = node.get("panic_threshold").is_some_and(|value| value.is(AUTO));

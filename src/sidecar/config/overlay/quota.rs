@@ -58,7 +58,7 @@ impl Record {
                 destination.is_some_and(|name| is_of_cluster(&name.text))
             }
             RecordKind::Policy => is_of_cluster(&self.name),
-            RecordKind::Canary => false,
+            RecordKind::Canary | RecordKind::Task => false,
         }
     }
 

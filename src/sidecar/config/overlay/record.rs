@@ -87,6 +87,7 @@ impl Candidate {
                 base.may_call(&record.name)
             }
             RecordKind::Route => true,
+            RecordKind::Task => false,
         };
         let applies_here = is_selected && is_relevant || follows_here(record, &node, base, succession);
         let is_name_taken =
@@ -131,7 +132,7 @@ impl Candidate {
                 RecordKind::Limit => entries.retain(|entry| entry.key != DESTINATION && entry.key != NAME),
                 RecordKind::Policy => entries
                     .retain(|entry| entry.key != NAME && !policy_keys::INSTANCE_KEYS.contains(&&*entry.key)),
-                RecordKind::Route | RecordKind::Canary => {}
+                RecordKind::Route | RecordKind::Canary | RecordKind::Task => {}
             }
             let is_named = matches!(self.kind, RecordKind::Route | RecordKind::Intention);
             if is_named && !entries.iter().any(|entry| entry.key == NAME) {
@@ -202,7 +203,7 @@ impl Candidate {
     }
 }
 
-fn check_name(record: &Record, node: &Node, report: &mut Report) {
+pub(super) fn check_name(record: &Record, node: &Node, report: &mut Report) {
     let (what, extra_chars) = (record.kind.noun(), record.kind.extra_name_chars());
     if !form::is_name(&record.name, extra_chars) && !record.is_default() {
         form::bad_name(Span::default(), what, extra_chars).add_to(report);

@@ -274,6 +274,8 @@ fn references<'n>(record: &'n Record, node: &'n Node) -> Vec<ServiceReference<'n
             [(node, true)].into_iter().chain(shares).chain(mirrors).filter_map(to_reference).collect()
         }
         RecordKind::Policy if record.is_default() => Vec::new(),
+        // Its service has no member before it.
+        RecordKind::Task => Vec::new(),
         RecordKind::Policy => {
             vec![ServiceReference { name: &record.name, span: node.span, subset: None, is_called: false }]
         }

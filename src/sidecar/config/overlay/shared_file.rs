@@ -1,5 +1,6 @@
 //! A file with shared entries, as `outrigger apply` reads it: any number of YAML documents, each with `routes`,
-//! `intentions`, `policies` and `ratelimits` by name. Moves findings about the stored entries to where they were typed.
+//! `intentions`, `policies`, `ratelimits` and `tasks` by name. Moves findings about the stored entries to where they
+//! were typed.
 
 #[cfg(test)]
 mod tests;
@@ -191,8 +192,7 @@ fn read_sections(text: &str, report: &mut Report) -> (Vec<Entry>, bool) {
             Some(Node { content: Content::Map(entries), .. }) => sections.extend(entries),
             Some(node) if is_mapping_or_empty(&node) => {}
             Some(node) => {
-                let message =
-                    "expected `routes`, `intentions`, `policies` or `ratelimits` with entries by name";
+                let message = "expected `routes`, `intentions`, `policies`, `ratelimits` or `tasks` with entries by name";
                 error(codes::WRONG_TYPE, node.span, message).add_to(report);
                 is_complete = false;
             }
@@ -248,7 +248,7 @@ fn add(
 }
 
 fn kind_of(section: &Entry) -> Option<RecordKind> {
-    RecordKind::IN_DOCUMENTS.into_iter().find(|kind| kind.prefix().trim_end_matches('/') == section.key)
+    RecordKind::IN_DOCUMENTS.into_iter().find(|kind| kind.section() == section.key)
 }
 
 fn is_mapping_or_empty(node: &Node) -> bool {
@@ -256,9 +256,9 @@ fn is_mapping_or_empty(node: &Node) -> bool {
 }
 
 fn unknown_section(section: &Entry) -> Finding {
-    let names = ["routes", "intentions", "policies", "ratelimits", ROLLOUT];
+    let names = ["routes", "intentions", "policies", "ratelimits", "tasks", ROLLOUT];
     error(codes::UNKNOWN_KEY, section.key_span, format!("unknown section `{}`", shorten(&section.key)))
-        .label("expected routes, intentions, policies, ratelimits or rollout")
+        .label("expected routes, intentions, policies, ratelimits, tasks or rollout")
         .suggest(closest(&section.key, names, &[]))
 }
 

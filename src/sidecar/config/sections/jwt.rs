@@ -1,9 +1,9 @@
 //! `intentions.jwt`: accepted issuers of end-user tokens, their keys, and the claims that are forwarded to the
 //! application.
 
-use std::{collections::HashMap, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::HashMap, path::PathBuf, sync::Arc, time::Duration};
 
-use http::{HeaderName, Uri, header, uri::Scheme};
+use http::{HeaderName, Uri, header};
 use serde_json::Value;
 
 use super::http_edits;
@@ -20,9 +20,8 @@ use crate::{
     value,
 };
 use outrigger_identity::{
-    TlsVersion,
     external::{ExternalTlsParams, Roots},
-    jwt::{IssuerParams, JwtParams, KeySource, UrlSource},
+    jwt::{IssuerParams, JwtParams, KeySource, UrlError, UrlSource},
 };
 
 /// Shorter intervals would overload the issuer.
@@ -129,42 +128,27 @@ fn source(fields: &Fields<'_>, report: &mut Report) -> Option<KeySource> {
     }
     let refresh = fields.value("jwks_refresh", &at_least(MIN_REFRESH), defaults::JWKS_REFRESH, report);
     let ca = fields.optional("ca_file", report, form::file_path);
-    let (https, host, port, target) = url(node, report)?;
-    if !https {
+    let url = url(node, ca.map_or(Roots::System, Roots::File), report)?;
+    if url.tls.is_none() {
         fields.reject_key("ca_file", "without TLS", "only for `https`", report);
     }
-    let tls = https.then(|| ExternalTlsParams {
-        server_name: Some((*host).into()),
-        roots: ca.map_or(Roots::System, Roots::File),
-        client: None,
-        min_version: TlsVersion::V12,
-    });
-    Some(KeySource::Url(Arc::new(UrlSource { host, port, target, tls, refresh })))
+    Some(KeySource::Url(Arc::new(UrlSource { refresh, ..url })))
 }
 
-/// Returns whether the URL uses `https`, and its host, port and target.
-fn url(node: &Node, report: &mut Report) -> Option<(bool, Box<str>, u16, Box<str>)> {
+/// Reads a URL from which keys come.
+pub(crate) fn url(node: &Node, roots: Roots, report: &mut Report) -> Option<UrlSource> {
     let scalar = value::text_scalar(node, "a URL", "https://idp.example/keys", report)?;
-    let malformed = || form::malformed(node, scalar, "a valid URL for a key set");
-    let parsed = scalar.text.parse::<Uri>().ok();
-    let parts = parsed.as_ref().and_then(|uri| Some((uri.scheme()?, uri.authority()?, uri)));
-    let Some((scheme, authority, uri)) = parts.filter(|(_, authority, _)| {
-        !authority.as_str().contains('@') && form::is_host(authority.host()) && !scalar.text.contains('#')
-    }) else {
-        return malformed().label("expected `https://host/path`").fail(report);
-    };
-    let host = authority.host().trim_start_matches('[').trim_end_matches(']');
-    let https = *scheme == Scheme::HTTPS;
-    let loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
-    if !https && (*scheme != Scheme::HTTP || !loopback) {
-        return malformed()
-            .label("expected `https`; `http` is only allowed on this machine")
+    let has_host = scalar.text.parse::<Uri>().is_ok_and(|uri| uri.host().is_some_and(form::is_host));
+    let parsed = if has_host { UrlSource::parse(&scalar.text, roots) } else { Err(UrlError::Malformed) };
+    let malformed =
+        |error: UrlError| form::malformed(node, scalar, "a valid URL for a key set").label(error.to_string());
+    match parsed {
+        Ok(url) => Some(url),
+        Err(error @ UrlError::Malformed) => malformed(error).fail(report),
+        Err(error @ UrlError::WithoutTls) => malformed(error)
             .help("without TLS, an attacker on the network could replace the keys and forge tokens")
-            .fail(report);
+            .fail(report),
     }
-    let port = authority.port_u16().unwrap_or(if https { 443 } else { 80 });
-    let target = uri.path_and_query().map_or("/", |target| target.as_str());
-    Some((https, host.to_ascii_lowercase().into(), port, target.into()))
 }
 
 /// Claims with their headers.

@@ -222,6 +222,9 @@ fn stored(
                 return Err("write `match.hosts` without escapes".to_owned());
             }
         }
+        (RecordKind::Task, _) => {
+            return Err("an entry for tasks gives out an identity, so it needs `outrigger apply` with the operator token".to_owned());
+        }
         (RecordKind::Policy | RecordKind::Canary, _) | (_, None) => {}
     }
     Ok(record)

@@ -36,7 +36,7 @@ use outrigger_types::{CollectMap as _, counted};
 /// Apply shared configuration from files in one transaction
 #[derive(clap::Args, Debug)]
 #[command(
-    after_help = "A file has `routes`, `intentions`, `policies` and `ratelimits`, each with its entries by name, as\n\
+    after_help = "A file has `routes`, `intentions`, `policies`, `ratelimits` and `tasks`, each with its entries by name, as\n\
                   printed by `outrigger state at`. With `rollout`, a few sidecars get the change first. First, the\n\
                   sidecars that the entries concern check them against their own files; if one rejects them or does\n\
                   not respond, nothing is changed. Entries that are already up to date are left alone. A dry run exits\n\

@@ -15,6 +15,7 @@ use outrigger_console::{
     columns::cell,
     output::{Output, note, note_text},
 };
+use outrigger_types::RecordKind;
 
 /// The response to a change as the commands print it: with the sidecars that have applied it.
 #[derive(Serialize)]
@@ -70,9 +71,10 @@ pub(super) fn confirm(
 ) -> Option<AppliedBy> {
     print_warnings(change.warnings.as_deref(), change.pending.as_deref());
     note_text(&preview::side_effects(change));
+    let is_for_tasks = |key: &str| key.starts_with(RecordKind::Task.prefix());
     change
         .written
-        .filter(|_| !change.items.is_empty())
+        .filter(|_| change.items.iter().any(|item| !is_for_tasks(&item.key)))
         .map(|written| check_applied(admin, None, written, wait, output))
 }
 

@@ -223,7 +223,7 @@ fn at(args: &AtArgs) -> Result<(), Failure> {
 
 fn record(item: &KeyValue) -> Option<Record> {
     let text = item.content.value.as_deref().unwrap_or_default();
-    Record::from_key(&item.key, Bytes::copy_from_slice(text.as_bytes()))
+    Record::from_any_key(&item.key, Bytes::copy_from_slice(text.as_bytes()))
 }
 
 fn revert(args: &RevertArgs) -> Result<(), Failure> {

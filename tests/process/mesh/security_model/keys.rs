@@ -23,6 +23,10 @@ pub(super) fn example(kind: &str, subject: &str) -> (String, String) {
         "outrigger/tombstones/" => ("0000000000000001".to_owned(), json!({})),
         "outrigger/servers/" => ("mesh-server".to_owned(), json!({})),
         "outrigger/machines/" => ("nobody".to_owned(), json!({})),
+        "outrigger/tasks/" => (
+            subject.to_owned(),
+            json!({ "issuer": "https://id.invalid", "audience": "mesh", "claims": { "sub": "a" }, "service": subject }),
+        ),
         "outrigger/ca/" => ("changed".to_owned(), json!({})),
         "outrigger/kubernetes/services/" => ("default/kubernetes".to_owned(), json!({})),
         "outrigger/kubernetes/writers/" => ("other.prod".to_owned(), json!({})),

@@ -227,6 +227,10 @@ pub(super) async fn is_served_by_authority(mesh: &Mesh, party: Party, route: &st
         "POST /v1/join" => {
             json!({ "token": token, "csr": csr, "node": "new", "if_name_is_taken": "rename", "attempt": "1", "time": time }).to_string()
         }
+        "POST /v1/tasks" => {
+            let machine = outrigger::identity::MachineKey::random().expect("a key").prove(&csr);
+            json!({ "token": "none", "csr": csr, "node": "new", "machine": machine, "time": time }).to_string()
+        }
         _ => json!({ "token": "none", "csr": csr, "is_server": false, "time": time }).to_string(),
     };
     crate::support::eventually("the authority decides", async || {

@@ -219,7 +219,7 @@ fn the_token_of_a_pod_gives_a_limited_number_of_certificates_and_no_other_identi
     let pod = |token: &[u8]| PodCandidate {
         request: request.clone(),
         spec: spec("web", "db-0"),
-        token: Fingerprint::of(token),
+        bearer: Bearer::Pod(Fingerprint::of(token)),
     };
     let proposals = replicas[0].propose_pods(&vec![pod(b"old"); 40], start()).unwrap();
     let records: Vec<_> = proposals.into_iter().flatten().map(|(_, record)| record).collect();

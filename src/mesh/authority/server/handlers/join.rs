@@ -36,6 +36,7 @@ pub(super) fn hint(error: TokenError) -> &'static str {
         TokenError::Malformed | TokenError::Unknown => {
             "copy the whole token again, or get a new one with `outrigger invite SERVICE` on a server"
         }
+        TokenError::OtherMember => "start it with an empty directory",
         TokenError::Spent => {
             "get a new one with `outrigger invite SERVICE` on a server; with `--uses N` it is for N machines"
         }

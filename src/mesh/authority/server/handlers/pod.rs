@@ -5,6 +5,7 @@ use std::{sync::PoisonError, time::Duration};
 use bytes::Bytes;
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
+use tokio::sync::SemaphorePermit;
 
 use super::{
     CaRejection, CaServerState, Source, join::check_clock, json, log_signed, parse_node, read_request,
@@ -14,7 +15,7 @@ use crate::{
     review::{PodAdmission, PodIdentity, ReviewError},
     server::orders::PodOrder,
 };
-use outrigger_identity::ca::{CertificateSpec, Fingerprint, PodCandidate};
+use outrigger_identity::ca::{Bearer, CertificateSpec, Fingerprint, PodCandidate};
 use outrigger_rt::clock;
 use outrigger_telemetry::metrics::CaResult;
 use outrigger_types::kubernetes::{account_name, node_name};
@@ -28,9 +29,7 @@ pub(super) async fn handle(
     let admission = shared.orders.pod_admission();
     let admission = admission.ok_or_else(|| CaRejection::unavailable("it is starting, or admits no pods"))?;
     check_clock(time)?;
-    let busy =
-        || CaRejection::new(StatusCode::TOO_MANY_REQUESTS, CaResult::Overflow, "too many pods are joining");
-    let _place = shared.open_pods.try_acquire().map_err(|_| busy())?;
+    let _place = take_place(shared)?;
     let now = clock::now();
     // The source first, so that one address cannot use up the reviews of all.
     if !source.take_review(now) || !shared.reviews.lock().unwrap_or_else(PoisonError::into_inner).take(now) {
@@ -44,10 +43,20 @@ pub(super) async fn handle(
         node: Some(parse_node(&node_name(&pod.pod, &pod.namespace))?),
         ttl: Some(shared.leaf_ttl),
     };
-    let candidate = PodCandidate { request: csr, spec, token: Fingerprint::of(token.as_bytes()) };
+    let candidate =
+        PodCandidate { request: csr, spec, bearer: Bearer::Pod(Fingerprint::of(token.as_bytes())) };
     let (signed, welcome) = shared.orders.admit_pod(PodOrder { candidate, is_server }).await?;
     log_signed(&signed);
     json(&welcome)
+}
+
+/// Counts a pod or a task until it has its answer.
+pub(super) fn take_place(shared: &CaServerState) -> Result<SemaphorePermit<'_>, CaRejection> {
+    shared.open_pods.try_acquire().map_err(|_| busy())
+}
+
+fn busy() -> CaRejection {
+    CaRejection::new(StatusCode::TOO_MANY_REQUESTS, CaResult::Overflow, "too many pods or tasks are joining")
 }
 
 async fn review(admission: &PodAdmission, token: &str) -> Result<PodIdentity, CaRejection> {
@@ -80,7 +89,7 @@ fn check_role(admission: &PodAdmission, pod: &PodIdentity, wants_server: bool) -
     }
 }
 
-fn denied(reason: String, hint: &str) -> CaRejection {
+pub(super) fn denied(reason: String, hint: &str) -> CaRejection {
     CaRejection { hint: hint.to_owned(), ..CaRejection::new(StatusCode::FORBIDDEN, CaResult::Token, reason) }
 }
 

@@ -73,7 +73,7 @@ async fn propose(
         .map(|requested| rollout::key(requested, store, request.owner.as_deref()))
         .transpose()?;
     conflicts.extend(rollouts.conflicts(&plan, key.as_ref()));
-    if let Some((requested, key)) = request.rollout.as_ref().zip(key).filter(|_| !plan.keys.is_empty()) {
+    if let Some((requested, key)) = request.rollout.as_ref().zip(key).filter(|_| plan.concerns_sidecars()) {
         match rollout::decide(requested, (key, &rollouts), (&plan, extra.as_ref()), &mut conflicts)? {
             RolloutDecision::Begin(begin) => start = Some(*begin),
             RolloutDecision::Running(document) => {
@@ -105,7 +105,7 @@ pub(super) fn desired_entries(entries: &BTreeMap<String, String>) -> Result<BTre
     let mut desired = BTreeMap::new();
     for (name, text) in entries {
         // Canaries advance by themselves, so applying one again would set it back.
-        let is_shared = RecordKind::from_key(name)
+        let is_shared = RecordKind::from_any_key(name)
             .is_some_and(|(kind, name)| kind != RecordKind::Canary && !name.is_empty());
         let Some(key) = Key::new(name).ok().filter(|_| is_shared) else {
             let detail = format!("`{name}` is not a key of shared configuration, such as `routes/shop`");

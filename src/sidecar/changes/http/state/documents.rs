@@ -93,7 +93,7 @@ fn values(HistoryEntry { key, texts, .. }: &HistoryEntry) -> Vec<String> {
     }
     let [before, after]: [BTreeMap<String, String>; 2] = texts.clone().map(|text| {
         let record = text
-            .and_then(|text| Record::from_key(key.as_str(), text))
+            .and_then(|text| Record::from_any_key(key.as_str(), text))
             .filter(|one| one.kind != RecordKind::Canary);
         record.and_then(|one| one.values_by_path()).into_iter().flatten().collect()
     });

@@ -10,7 +10,7 @@ use super::{Entries, MAX_GENERAL, MAX_READ, bundle::BUNDLE_KEY, documents::diffe
 use crate::backend::SharedBackend;
 use outrigger_admin::{Problem, STORE_TIMEOUT, await_applied};
 use outrigger_api::shared::{ChangeNote, SharedChange};
-use outrigger_config::Record;
+use outrigger_config::{Record, RecordKind};
 use outrigger_rt::clock;
 use outrigger_store::{Store, StoreError, Transactional as _, transfer_time};
 use outrigger_store_core::{
@@ -106,6 +106,11 @@ impl Plan {
         }
     }
 
+    /// Whether it changes an entry that sidecars apply.
+    pub(super) fn concerns_sidecars(&self) -> bool {
+        self.keys.iter().any(|key| RecordKind::from_key(key.as_str()).is_some())
+    }
+
     /// All entries after the change, and the keys that change.
     pub(super) fn result_entries(&self) -> (Vec<(String, Bytes)>, HashSet<String>) {
         let mut items = self.current.items.clone();
@@ -134,8 +139,8 @@ impl Plan {
         let started = clock::now();
         let revision = self.write(store, extra.as_ref(), bundle).await?;
         (document.applied, document.written) = (true, Some(revision.0));
-        // Sidecars do not follow the list of an owner.
-        if !self.keys.is_empty() {
+        // Sidecars do not follow the list of an owner, nor the entries for tasks.
+        if self.concerns_sidecars() {
             document.pending = await_applied::wait(backend.applied_revision(), revision, started).await;
         }
         Ok(revision)

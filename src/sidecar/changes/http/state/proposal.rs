@@ -23,6 +23,7 @@ use outrigger_admin::{
 use outrigger_api::shared::{ChangeNote, SharedChange, SharedRevert, Vote};
 use outrigger_store::Store;
 use outrigger_store_core::key::Key;
+use outrigger_types::RecordKind;
 
 /// The change or its rejection, and the result for the audit log: keys and nodes, but no text of an entry.
 pub(super) type AuditedResponse = (Result<SharedChange, Problem>, String);
@@ -104,7 +105,7 @@ impl Proposal {
         };
         let silence =
             if vetoes == Vetoes::RejectionOrSilence { Silence::AwaitVerdict } else { Silence::Report };
-        let (entries, changed) = plan.result_entries();
+        let (mut entries, mut changed) = plan.result_entries();
         // The error quotes entries, but the audit log contains only keys.
         match Arc::clone(backend).check_all_shared(entries.clone(), changed.clone(), unknown).await {
             Ok(warnings) => (document.warnings, document.findings) = (warnings.text, warnings.findings),
@@ -122,7 +123,9 @@ impl Proposal {
         }
         document.conflicts = conflicts.iter().map(Conflict::to_document).collect();
         let mut sidecars = Vec::new();
-        if !plan.keys.is_empty() {
+        if plan.concerns_sidecars() {
+            entries.retain(|(key, _)| RecordKind::from_key(key).is_some());
+            changed.retain(|key| RecordKind::from_key(key).is_some());
             let VoteResult { poll, own_node, is_concerned } =
                 Arc::clone(backend).vote(entries, changed, silence).await?;
             sidecars.extend(poll.votes.iter().map(|vote| (vote.node.clone(), vote.concerned)));

@@ -125,7 +125,7 @@ fn entry(item: &EntryDifference) -> String {
 /// The values that differ, with the paths of their keys. `None` if a text is no valid mapping, or only its form differs.
 fn by_key(key: &str, texts: [Option<&str>; 2]) -> Option<Vec<(char, String)>> {
     let [before, after] = texts.map(|text| match text {
-        Some(text) => Record::from_key(key, text.to_owned().into())?.values_by_path(),
+        Some(text) => Record::from_any_key(key, text.to_owned().into())?.values_by_path(),
         None => Some(Vec::new()),
     });
     let (before, after) = (before?, after?);

@@ -1,11 +1,11 @@
-//! Fetches a key set: one GET over HTTP/1.1, with or without TLS, with limits on time and size.
+//! Fetches a key set, or the document that names one: one GET over HTTP/1.1, with or without TLS, with limits on time and size.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, StatusCode, header};
 
-use outrigger_client::{
+use crate::{
     ConnectError, Server, excerpt,
     http1::{self, BodyLimit, HttpError, Limits},
 };
@@ -20,11 +20,14 @@ const USER_AGENT: &str = concat!("outrigger-jwks/", env!("CARGO_PKG_VERSION"));
 
 /// Why a fetch failed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum FetchError {
+pub enum FetchError {
+    /// There is no connection.
     #[error("cannot connect")]
     Connect(#[from] ConnectError),
+    /// No request can have this target.
     #[error("the URL is invalid")]
     Request(#[from] http::Error),
+    /// The response is late, long or not HTTP.
     #[error("invalid response")]
     InvalidResponse(#[from] HttpError),
     /// With the start of the body. Includes redirects, which are not followed: only the configuration determines where
@@ -34,7 +37,10 @@ pub(super) enum FetchError {
 }
 
 /// Returns the response body for `url`. Dropping the future ends everything. Cancel-safe: yes.
-pub(super) async fn get(url: &UrlSource) -> Result<Bytes, FetchError> {
+///
+/// # Errors
+/// See [`FetchError`].
+pub async fn get(url: &UrlSource) -> Result<Bytes, FetchError> {
     let request = Request::get(&*url.target)
         .header(header::HOST, url.authority())
         .header(header::ACCEPT, ACCEPT)
