@@ -25,7 +25,7 @@ pub struct Kind(&'static str, fn(&[u8]) -> Option<Vec<u8>>);
 
 impl Kind {
     /// All kinds.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self("command", round_trip::<Command>),
         Self("result of a command", round_trip::<StoreReply<Outcome>>),
         Self("query", round_trip::<(Query, super::Level)>),
@@ -36,6 +36,7 @@ impl Kind {
         Self("vote request", |body| raft::read_ballot(body).as_ref().map(write)),
         Self("part of a snapshot", round_trip::<raft::SnapshotPart>),
         Self("leadership transfer", round_trip::<raft::TransferRequest>),
+        Self("standing of a replica", round_trip::<outrigger_store_core::rollback::Answer>),
         Self("packet between servers of the leaderless tier", |body| packet(body).as_ref().map(write)),
         Self("request to the leaderless tier", round_trip::<(QuorumRequest, Level)>),
         Self("response of the leaderless tier", round_trip::<quorum::core::rules::QuorumReply>),

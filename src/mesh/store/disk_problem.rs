@@ -20,6 +20,8 @@ pub enum DiskProblem {
     Lost,
     /// The node was removed as dead, and the store continues without its log.
     Replaced,
+    /// The files are an older copy, and the node has not caught up yet.
+    RolledBack,
     /// The node has not been admitted to the existing store yet.
     Joining,
     /// A file is in use by another process.
@@ -91,6 +93,18 @@ impl DiskUnavailable {
     pub(super) fn replaced(store: StoreId) -> Self {
         let why = "this server was removed as dead, and its log is obsolete";
         Self::new(DiskProblem::Replaced, why, RepairAction::NewLog(Some(store)))
+    }
+
+    /// Returns the problem for a node that has forgotten votes or entries.
+    pub(super) fn rolled_back() -> Self {
+        let why = "its disk went back in time, and it has not caught up with the other voters yet";
+        Self::new(DiskProblem::RolledBack, why, RepairAction::Wait)
+    }
+
+    /// Returns the problem for a node whose log is no part of that of `store`.
+    pub(super) fn forked(store: Option<StoreId>) -> Self {
+        let why = "the disk of a server went back in time, and the log of this one disagrees with the others";
+        Self::new(DiskProblem::RolledBack, why, RepairAction::NewLog(store))
     }
 
     /// Returns the same problem, with the reason why it persists.

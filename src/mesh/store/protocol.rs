@@ -25,6 +25,9 @@ pub(super) const FRESHNESS_METHOD: &str = "store/pulse";
 /// `StoreReply<ReadmittedState>`.
 pub(super) const READMIT: &str = "store/renew";
 
+/// The reason with which a server of any release refuses a method of a later one.
+pub(super) const UNKNOWN_CALL: &str = "unknown method";
+
 /// Position of a running replica.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ReplicaPosition {

@@ -15,4 +15,5 @@ pub mod params;
 pub mod quorum;
 pub mod quorum_failure;
 pub mod quota;
+pub mod rollback;
 pub mod usage;

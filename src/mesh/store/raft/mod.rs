@@ -4,6 +4,7 @@
 mod codec;
 mod log;
 mod machine;
+mod marks;
 mod network;
 mod node;
 mod offline_replica;
@@ -20,6 +21,7 @@ use std::{io, sync::Arc};
 pub(crate) use self::{
     codec::Label,
     machine::blocking,
+    marks::Origin,
     network::{Network, SnapshotPart},
     node::{CompactionProgress, LeadershipCheck, Node, ReplicaStatus, inbox::read_append},
     offline_replica::{LogPosition, OfflineReplica, init_single_voter, read},

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{sync::oneshot, task::JoinSet, time::timeout_at};
 
 use super::{
+    marks::{Past, position, term, vote_of},
     timing::{HeartbeatPause, LeasePromise},
     types::{
         Append, Ballot, LogId, Snapshot, SnapshotData, SnapshotMeta, TransferRequest, TypeConfig, Vote, Voter,
@@ -33,6 +34,8 @@ pub(super) const VOTE: &str = "raft/vote";
 pub(super) const PRE_VOTE: &str = "raft/pre_vote";
 pub(super) const SNAPSHOT: &str = "raft/snapshot";
 pub(super) const TRANSFER: &str = "raft/transfer";
+/// The mark of the sender, with the response `store_core::rollback::Answer`. Release 0.5 does not know it.
+pub(super) const STANDING: &str = "raft/standing";
 
 /// Size of one part of a snapshot, in bytes.
 const CHUNK_SIZE: usize = 1024 * 1024;
@@ -80,6 +83,33 @@ pub(crate) struct Network {
     pub(crate) services: ServerServices,
 }
 
+impl Network {
+    /// Returns a call to the replica `id`. Its timeout is `limit` plus the transfer time of its bytes on a slow link.
+    pub(super) fn call(
+        &self,
+        id: u64,
+        initial_address: SocketAddr,
+        (lane, method): (Lane, &'static str),
+        body: Bytes,
+        limit: Duration,
+    ) -> impl Future<Output = Result<Bytes, RpcError>> + Send + use<> {
+        // Its address may have changed; the membership has the latest one.
+        let address = peers::address(&self.peers, id).unwrap_or(initial_address);
+        let target = RpcTarget { node: id, address };
+        let limit = limit + transfer_time(body.len());
+        let caller = self.caller.clone();
+        // Another member may have proved its service under this id before the id got its replica.
+        let is_excluded = self.services.excludes_node(id);
+        async move {
+            if is_excluded {
+                let failure = RpcFailure::Unreachable("a member that is no server uses its id".to_owned());
+                return Err(RpcError { to: target, failure });
+            }
+            caller.call(&target, lane, method, body, limit).await
+        }
+    }
+}
+
 /// Creates the links of a replica.
 #[derive(Clone)]
 pub(super) struct Links {
@@ -87,6 +117,7 @@ pub(super) struct Links {
     /// The replica waits for this before it requests votes.
     pub(super) lease_promise: LeasePromise,
     pub(super) heartbeat_pause: HeartbeatPause,
+    pub(super) past: Past,
 }
 
 /// Connection to one other voter.
@@ -135,27 +166,29 @@ impl RaftNetworkFactory<TypeConfig> for Links {
 }
 
 impl Link {
-    /// Returns the call with this body. Its timeout is `limit` plus the transfer time of its bytes on a slow link.
     fn call(
         &self,
-        (lane, method): (Lane, &'static str),
+        route: (Lane, &'static str),
         body: Bytes,
         limit: Duration,
     ) -> impl Future<Output = Result<Bytes, RpcError>> + Send + 'static {
-        // Its address may have changed; the membership has the latest one.
-        let address = peers::address(&self.links.network.peers, self.target).unwrap_or(self.initial_address);
-        let target = RpcTarget { node: self.target, address };
-        let limit = limit + transfer_time(body.len());
-        let caller = self.links.network.caller.clone();
-        // Another member may have proved its service under this id before the id got its replica.
-        let is_excluded = self.links.network.services.excludes_node(self.target);
-        async move {
-            if is_excluded {
-                let failure = RpcFailure::Unreachable("a member that is no server uses its id".to_owned());
-                return Err(RpcError { to: target, failure });
-            }
-            caller.call(&target, lane, method, body, limit).await
+        self.links.network.call(self.target, self.initial_address, route, body, limit)
+    }
+
+    /// Asks for a vote, unless this replica may have promised too much to be a candidate.
+    async fn request_vote(
+        &self,
+        (action, method): (RPCTypes, &'static str),
+        ballot: &Ballot,
+        limit: Duration,
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
+        self.links.lease_promise.wait_for_expiry(ballot).await;
+        let floor = self.links.past.floor().ok_or_else(|| failed("this replica takes no part yet"))?;
+        if !floor.may_campaign(term(&ballot.vote), ballot.last_log_id.map(position)) {
+            // The next candidacy is in a later term.
+            return Ok(VoteResponse::new(vote_of(floor), None, false));
         }
+        self.send_rpc(action, (Lane::Heartbeat, method), ballot, limit).await
     }
 
     async fn send_rpc<Q: Serialize, A: DeserializeOwned>(
@@ -298,13 +331,11 @@ impl RaftNetworkV2<TypeConfig> for Link {
     }
 
     async fn vote(&mut self, request: Ballot, option: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
-        self.links.lease_promise.wait_for_expiry(&request).await;
-        self.send_rpc(RPCTypes::Vote, (Lane::Heartbeat, VOTE), &request, option.hard_ttl()).await
+        self.request_vote((RPCTypes::Vote, VOTE), &request, option.hard_ttl()).await
     }
 
     async fn pre_vote(&mut self, request: Ballot, option: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
-        self.links.lease_promise.wait_for_expiry(&request).await;
-        self.send_rpc(RPCTypes::PreVote, (Lane::Heartbeat, PRE_VOTE), &request, option.hard_ttl()).await
+        self.request_vote((RPCTypes::PreVote, PRE_VOTE), &request, option.hard_ttl()).await
     }
 
     async fn full_snapshot(

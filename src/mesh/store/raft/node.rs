@@ -4,6 +4,7 @@
 mod compaction;
 mod elections;
 pub(super) mod inbox;
+mod inquiry;
 mod status;
 mod voters;
 
@@ -24,6 +25,7 @@ pub(crate) use self::{compaction::CompactionProgress, status::ReplicaStatus};
 use super::{
     log::LogReader,
     machine::{self, StateMachine},
+    marks::{Marks, Origin, Past},
     network::{Links, Network},
     offline_replica::LogPosition,
     state::ReplicatedState,
@@ -63,6 +65,7 @@ struct Replica {
     state: Arc<ReplicatedState>,
     log: LogReader,
     promise: LeasePromise,
+    past: Past,
 }
 
 /// Interval for checking the applied index.
@@ -91,7 +94,7 @@ impl Node {
     }
 
     /// Starts the replica with the data in `backend`. It is passive until it is a voter or a learner. The previous one
-    /// must have stopped.
+    /// must have stopped. With a log that was found on the disk, it needs [`Node::guard_against_rollback`].
     ///
     /// # Errors
     /// If the log cannot be read. Nothing has changed then.
@@ -100,20 +103,33 @@ impl Node {
         timing: Timing,
         network: Network,
         backend: &Arc<dyn StorageBackend>,
+        origin: Origin,
     ) -> io::Result<()> {
         let backend = Arc::clone(backend);
-        let opening = outrigger_rt::spawn_blocking(move || super::open(&backend));
-        let (log, machine, state) = opening.await.map_err(io::Error::other)??;
+        let opening = outrigger_rt::spawn_blocking(move || {
+            Ok::<_, io::Error>((Marks::read(&backend)?, super::open(&backend)?))
+        });
+        let (marks, (log, machine, state)) = opening.await.map_err(io::Error::other)??;
         let reader = log.reader.clone();
         let config = timing::config(timing).validate().map_err(io::Error::other)?;
-        let promise = LeasePromise::new(timing, reader.clone().read_vote().await?.is_some(), clock::now());
+        let has_voted = reader.clone().read_vote().await?.is_some();
+        let promise = LeasePromise::new(timing, has_voted, clock::now());
+        let has_past = has_voted || reader.view().last().is_some();
+        let past = Past::new(self.id, marks, if has_past { origin } else { Origin::Created });
         let heartbeat_pause = HeartbeatPause::new(timing);
-        let links = Links { network, lease_promise: promise, heartbeat_pause: heartbeat_pause.clone() };
+        let links = Links {
+            network,
+            lease_promise: promise,
+            heartbeat_pause: heartbeat_pause.clone(),
+            past: past.clone(),
+        };
         let raft =
             Raft::new(self.id, Arc::new(config), links, log, machine).await.map_err(io::Error::other)?;
         heartbeat_pause.set_metrics(raft.metrics());
-        elections::enable_unless_outdated(&raft, self.id).await;
-        let replica = Replica { raft, state, log: reader, promise };
+        if past.floor().is_some() {
+            elections::enable_unless_outdated(&raft, self.id).await;
+        }
+        let replica = Replica { raft, state, log: reader, promise, past };
         self.latest.swap(Arc::new(Some(replica)));
         Ok(())
     }
@@ -144,6 +160,11 @@ impl Node {
     /// Returns the promise that the replica made before its restart; `None` if there never was a replica.
     pub(super) fn promise(&self) -> Option<LeasePromise> {
         self.with_replica(|replica| replica.promise)
+    }
+
+    /// Returns what it knows about its past; `None` if there never was a replica.
+    pub(super) fn past(&self) -> Option<Past> {
+        self.with_replica(|replica| replica.past.clone())
     }
 
     /// Returns whether it is running. It is stopped while its disk is unavailable.

@@ -405,7 +405,7 @@ async fn lone_voter(backend: &Arc<dyn StorageBackend>, election_timeout: Duratio
     };
     let timing = Timing { heartbeat: Duration::from_millis(50), election_timeout };
     let node = Node::new(1, Arc::default());
-    node.open(timing, network, backend).await.unwrap();
+    node.open(timing, network, backend, Origin::Created).await.unwrap();
     node
 }
 
@@ -452,6 +452,53 @@ fn a_restarted_replica_grants_no_vote_until_its_promise_to_the_leader_expires() 
             assert!(clock::now().since(started) >= Duration::from_millis(300), "{method}");
             again.shut_down().await;
         }
+    });
+}
+
+#[test]
+fn a_replica_that_went_back_is_silent_and_then_keeps_the_promises_that_it_hears_of() {
+    use outrigger_store_core::rollback::{Answer, Standing};
+
+    let backend: Arc<dyn StorageBackend> = Arc::new(Memory::default());
+    let call = |method, body| Call {
+        method: Method::parse(method).unwrap(),
+        from: 7,
+        caller: None,
+        operator_signature: None,
+        body,
+        deadline: clock::now().after(outrigger_testkit::LIMIT),
+    };
+    runtime().block_on(async {
+        let node = lone_voter(&backend, Duration::from_millis(100)).await;
+        let grants = async |term, last| {
+            let ballot = protocol::write(&types::Ballot::new(Vote::new(term, 7), Some(log_id(4, last))));
+            let response = node.handle_rpc(&call("raft/vote", ballot)).await?.ok()?;
+            protocol::read::<VoteResponse<TypeConfig>>(&response).map(|response| response.vote_granted)
+        };
+        let standing = Standing {
+            vote: marks::term(&Vote::new(5, 8)),
+            last: Some(marks::position(log_id(4, 20))),
+            voters: vec![[1, 7, 8].into()],
+            ..Standing::default()
+        };
+        let hear = |from| {
+            let past = node.past().unwrap();
+            let guard = &mut past.lock().guard;
+            guard.hear(from, Some(Answer { mark: u64::MAX, standing: standing.clone() }));
+            guard.advance(&Standing::default(), &[].into(), &[].into(), clock::now());
+        };
+        hear(7);
+        assert_eq!(grants(6, 20).await, None);
+        hear(8);
+        let vote = Vote::new_committed(5, 7);
+        let heartbeat = types::Append { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+        let response = node.handle_rpc(&call("raft/append", protocol::write(&heartbeat))).await;
+        let response = protocol::read(&response.and_then(Result::ok).unwrap());
+        assert_eq!(response, Some(wire::AppendResponse::HigherVote(Vote::new(5, 8))));
+        assert_eq!(grants(5, 20).await, Some(false), "it may have voted for 8 in that term");
+        assert_eq!(grants(6, 19).await, Some(false), "it may have acknowledged entry 20");
+        assert_eq!(grants(6, 20).await, Some(true));
+        node.shut_down().await;
     });
 }
 

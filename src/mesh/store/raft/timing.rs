@@ -49,6 +49,8 @@ pub(super) fn config(timing: Timing) -> Config {
         enable_leader_restore: Some(false),
         #[cfg(feature = "planted-bugs")]
         enable_leader_restore: Some(planted::is_active(planted::Bug::LeaderRestore)),
+        // A follower whose disk went back in time gets its entries again. `store_core::rollback` makes that safe.
+        allow_log_reversion: Some(true),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_THRESHOLD),
         max_in_snapshot_log_to_keep: TRAILING_LOGS,
         install_snapshot_timeout: 60_000,

@@ -21,7 +21,7 @@ use crate::{
     files::{FileLocation, Files, OpenFiles, ReadmittedState, SealedDisk},
     metrics::StoreMeters,
     quorum::{OpenedServer, QuorumDriver},
-    raft::{Network, blocking},
+    raft::{Network, Origin, blocking},
     readmission::{self, ReadmissionRequest},
     resealing,
 };
@@ -110,7 +110,8 @@ impl DiskManager {
     }
 
     async fn try_open(&self, readmitted: Option<ReadmittedState>) -> Result<OpenedDisk, DiskUnavailable> {
-        let StoreInner { node, caller, peers, fence, meters, history, .. } = &*self.store.inner;
+        let StoreInner { node, peers, fence, meters, history, .. } = &*self.store.inner;
+        let origin = if readmitted.is_some() { Origin::Created } else { Origin::Found };
         let (location, files) = (self.location.clone(), Arc::new(OpenFiles::default()));
         let (metrics, history, open) = (Arc::clone(&meters.replica), history.clone(), Arc::clone(&files));
         let opening = outrigger_rt::spawn_blocking(move || {
@@ -126,10 +127,7 @@ impl DiskManager {
         fence.set(label.store, latest);
         let driver = self.open_tier(records).await?;
         if let Some(node) = node {
-            let (caller, peers, fence) = (caller.clone(), peers.clone(), fence.clone());
-            let services = self.store.server_services().clone();
-            let network = Network { caller, peers, own_id: self.location.node, fence, services };
-            let opened = node.open(self.timing, network, &backend).await;
+            let opened = node.open(self.timing, self.network(), &backend, origin).await;
             opened.map_err(|error| DiskUnavailable::from_log(label.store, error))?;
         }
         let (messages, receiver) = mpsc::channel(bootstrap_runner::QUEUE_CAPACITY);
@@ -150,6 +148,13 @@ impl DiskManager {
             needs_readmission: None,
         };
         Ok(OpenedDisk { bootstrap, driver, disks, files })
+    }
+
+    fn network(&self) -> Network {
+        let StoreInner { caller, peers, fence, .. } = &*self.store.inner;
+        let (caller, peers, fence) = (caller.clone(), peers.clone(), fence.clone());
+        let services = self.store.server_services().clone();
+        Network { caller, peers, own_id: self.location.node, fence, services }
     }
 
     /// Opens the leaderless tier. All servers take part in it, whatever their configuration.
@@ -220,7 +225,7 @@ impl DiskManager {
     /// closed.
     async fn run(&self, opened: OpenedDisk) -> DiskUnavailable {
         let OpenedDisk { bootstrap, driver, disks, files } = opened;
-        let StoreInner { node, quorum, meters, history, .. } = &*self.store.inner;
+        let StoreInner { node, quorum, meters, history, fence, .. } = &*self.store.inner;
         let mut tasks = Tasks::default();
         if let Some(driver) = driver {
             tasks.spawn("quorum keyspaces", driver.run());
@@ -229,6 +234,13 @@ impl DiskManager {
             tasks.spawn("re-encryption of the store", resealing::run(disks, Arc::clone(meters)));
             tasks.spawn("long history", Arc::clone(history).follow(node.clone(), self.store.clone()));
         }
+        let backend = Arc::clone(&bootstrap.backend);
+        let fork = async {
+            match node {
+                Some(node) => Box::pin(node.guard_against_rollback(self.network(), backend)).await,
+                None => std::future::pending().await,
+            }
+        };
         let bootstrap_failure = async {
             match bootstrap.run().await {
                 BootstrapExit::Disk(error) => DiskUnavailable::from(error),
@@ -241,6 +253,7 @@ impl DiskManager {
             biased;
             error = files.alarm.raised() => DiskUnavailable::from(error),
             problem = bootstrap_failure => problem,
+            () = fork => DiskUnavailable::forked(fence.replica()),
             problem = self.wait_for_replica_failure() => problem,
         };
         // Report the failure before cleaning up.

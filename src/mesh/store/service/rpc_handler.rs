@@ -118,7 +118,7 @@ impl RpcHandler {
                 COMMAND => store.handle_command(&node, &call, is_operator).await,
                 QUERY => store.handle_read(&node, &call, is_operator).await,
                 _ => {
-                    let unknown = || Err(Refusal::new(StatusCode::NOT_FOUND, "unknown method"));
+                    let unknown = || Err(Refusal::new(StatusCode::NOT_FOUND, protocol::UNKNOWN_CALL));
                     node.handle_rpc(&call).await.unwrap_or_else(unknown)
                 }
             }

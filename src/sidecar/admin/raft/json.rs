@@ -64,6 +64,7 @@ fn trouble(problem: DiskProblem) -> &'static str {
         DiskProblem::Damaged => "damaged",
         DiskProblem::Lost => "lost",
         DiskProblem::Replaced => "replaced",
+        DiskProblem::RolledBack => "rolled-back",
         DiskProblem::Joining => "joining",
         DiskProblem::InUse => "in-use",
         DiskProblem::Unusable => "unusable",

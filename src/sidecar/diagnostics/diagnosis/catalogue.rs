@@ -399,6 +399,11 @@ catalogue! {
         StoreLogLost = "store-log-lost", Error, [Shared], Counted, NO_REPLICA,
             "keep most other servers running, so that this one can rejoin; without them, stop it and run `outrigger raft snapshot \
              restore`, or restore the file from a backup";
+        /// The disk of a server has [returned to a snapshot](store-recovery.md#a-disk-went-back-in-time), and this server has not caught
+        /// up with the others yet.
+        StoreRolledBack = "store-rolled-back", Error, [Shared], Counted, "this server does not count as a voter of the store: ",
+            "start the other voters, and it catches up by itself; if they are lost, stop the servers and run `outrigger raft recover` on \
+             the one with the newest log";
         /// The named [quota](store-quotas.md) is used up. The store rejects writes that count towards this quota. Other quotas are not
         /// affected.
         StoreQuotaFull = "store-quota-full", Error, [Shared], Logged, "a quota of the store is full: ", QUOTA_REMEDY;

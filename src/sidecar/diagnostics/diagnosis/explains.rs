@@ -186,7 +186,7 @@ const ISOLATING: &[Kind] = &[
 #[rustfmt::skip]
 const SERVER_OUT: &[Kind] = &[
     MemberSilent, MemberAbsent, CertificateInvalid, CertificateRevoked, PortBlockedOut, PortBlockedIn, Stopping,
-    StoreStopped, StoreDiskFull, StoreDiskUnusable, StoreLogLost, StoreOtherRelease, StoreNotStarted,
+    StoreStopped, StoreDiskFull, StoreDiskUnusable, StoreLogLost, StoreRolledBack, StoreOtherRelease, StoreNotStarted,
 ];
 /// What callers of an instance notice.
 #[rustfmt::skip]

@@ -9,8 +9,8 @@ use super::super::types::{Entry, LogId, Vote};
 #[derive(Debug, Default)]
 pub(in crate::raft) struct View {
     /// The vote on disk.
-    pub(super) vote: Option<Vote>,
-    pub(super) committed: Option<LogId>,
+    pub(in crate::raft) vote: Option<Vote>,
+    pub(in crate::raft) committed: Option<LogId>,
     pub(super) purged: Option<LogId>,
     last: Option<LogId>,
     first: u64,

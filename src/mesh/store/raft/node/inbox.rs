@@ -4,7 +4,7 @@ use std::sync::PoisonError;
 
 use bytes::Bytes;
 use http::StatusCode;
-use openraft::{Raft, entry::RaftEntry};
+use openraft::{Raft, entry::RaftEntry, raft::VoteResponse};
 use serde::Serialize;
 
 use super::{Node, elections};
@@ -12,7 +12,8 @@ use crate::{
     protocol,
     raft::{
         machine::StateMachine,
-        network::{APPEND, PRE_VOTE, PartResponse, SNAPSHOT, SnapshotPart, TRANSFER, VOTE},
+        marks::{position, term, vote_of},
+        network::{APPEND, PRE_VOTE, PartResponse, SNAPSHOT, STANDING, SnapshotPart, TRANSFER, VOTE},
         types::{Append, Ballot, LogId, Snapshot, TransferRequest, TypeConfig, Vote},
         wire::{AppendResponse, last_log_id, read_ballot},
     },
@@ -33,20 +34,38 @@ pub(in crate::raft) struct Incoming {
 impl Node {
     /// Handles a Raft message; `None` for other messages.
     pub(crate) async fn handle_rpc(&self, call: &Call) -> Option<Result<Bytes, Refusal>> {
-        if !matches!(call.method.as_str(), APPEND | VOTE | PRE_VOTE | TRANSFER | SNAPSHOT) {
+        if !matches!(call.method.as_str(), APPEND | VOTE | PRE_VOTE | TRANSFER | SNAPSHOT | STANDING) {
             return None;
         }
-        let Some(raft) = self.raft() else {
-            let reason = "the replica of this node is not running";
-            return Some(Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, reason)));
+        let Some((raft, past)) = self.raft().zip(self.past()) else {
+            return Some(Err(unavailable("the replica of this node is not running")));
+        };
+        if call.method.as_str() == STANDING {
+            return Some(self.answer_inquiry(&past, call).await);
+        }
+        // An only voter has no other leader, unless its disk is older than that leader's votes. The inquiry finds out.
+        let Some(floor) = past.floor().filter(|_| !self.stands_alone()) else {
+            return Some(Err(unavailable(
+                "the replica of this node does not know yet whether its log is current",
+            )));
         };
         let append = async |request: Append| {
+            if term(&request.vote) < floor.vote {
+                return Ok(AppendResponse::HigherVote(vote_of(floor)));
+            }
+            if self.contradicts_committed(&request) {
+                past.lock().has_forked = true;
+                return Err("the log of this replica has forked".to_owned());
+            }
             let last = last_log_id(&request);
             let membership = request.entries.iter().rev().find_map(RaftEntry::get_membership);
             let result = elections::deliver(&raft, self.id, membership, raft.append_entries(request)).await;
-            result.map(|result| AppendResponse::new(&result, last))
+            result.map(|result| AppendResponse::new(&result, last)).map_err(|error| error.to_string())
         };
         let vote = async |ballot: Ballot| {
+            if !floor.may_elect(term(&ballot.vote), ballot.last_log_id.map(position)) {
+                return Ok(VoteResponse::new(vote_of(floor), None, false));
+            }
             // Taking part in this election must break no promise of this replica.
             if let Some(promise) = self.promise() {
                 promise.wait_for_expiry(&ballot).await;
@@ -61,6 +80,8 @@ impl Node {
                 dispatch(call, protocol::read, TransferRequest::from_leader, transfer).await
             }
             SNAPSHOT => match protocol::read::<SnapshotPart>(&call.body) {
+                // The response to its next heartbeat tells the sender.
+                Some(part) if term(&part.vote) < floor.vote => Err(failed("there is a later leader")),
                 Some(part) if is_senders_vote(&part.vote, call.from) => {
                     self.receive_snapshot_part(&raft, call.from, part).await
                 }
@@ -69,6 +90,18 @@ impl Node {
             },
             _ => return None,
         })
+    }
+
+    /// Returns whether a leader that this replica has to follow lacks entries that are committed here. That takes a rollback
+    /// which nobody could notice in time. openraft would skip its entries, and keep a state that no other replica has.
+    fn contradicts_committed(&self, request: &Append) -> bool {
+        let Some(log) = self.log() else { return false };
+        let view = log.view();
+        let is_followed = view.vote.is_none_or(|own| term(&request.vote) >= term(&own));
+        let mut sent =
+            request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
+        is_followed
+            && view.committed.is_some_and(|own| sent.any(|id| position(id).contradicts(position(own))))
     }
 
     /// Handles one part of a snapshot. Parts arrive in order; a new first part replaces the snapshot in progress.
@@ -154,6 +187,10 @@ where
 
 fn parse_error() -> Refusal {
     Refusal::new(StatusCode::BAD_REQUEST, "this version cannot parse the Raft message")
+}
+
+fn unavailable(reason: &'static str) -> Refusal {
+    Refusal::new(StatusCode::SERVICE_UNAVAILABLE, reason)
 }
 
 fn wrong_sender() -> Refusal {

@@ -125,6 +125,7 @@ fn store<'a>(found: &mut Findings<'a>, store: &'a Store) {
             DiskProblem::Joining | DiskProblem::Lost | DiskProblem::Damaged | DiskProblem::Replaced => {
                 StoreLogLost
             }
+            DiskProblem::RolledBack => StoreRolledBack,
             DiskProblem::Full => StoreDiskFull,
             DiskProblem::OtherRelease => StoreOtherRelease,
             DiskProblem::InUse | DiskProblem::Unusable => StoreDiskUnusable,

@@ -407,6 +407,10 @@ a damaged log:
   seen: { store: { disk: [damaged, bad checksum] } }
   is: error store-log-lost
 
+a disk that went back in time:
+  seen: { store: { disk: [rolled-back, its disk went back in time] } }
+  is: error store-rolled-back
+
 a full quota:
   seen: { store: { warnings: { quotas: [{ name: mesh, keys: 1, bytes: 100, max_bytes: 100, has_rejected: false }] } } }
   is: error store-quota-full
