@@ -26,6 +26,10 @@ pub struct Clients {
     /// The sums of what the workers report in a shutdown; see [`Remaining`].
     with_requests: AtomicU32,
     with_streams: AtomicU32,
+    /// Byte streams by side, and by whether their round is odd. Tunnels are not among them.
+    byte_streams: [[AtomicU32; 2]; 2],
+    /// HTTP connections of earlier rounds that have only streams, as the workers report them.
+    older_with_streams: AtomicU32,
     /// In nanoseconds; 0 for never.
     last_outbound_close: AtomicU64,
     has_anonymous: AtomicBool,
@@ -40,6 +44,10 @@ pub struct OpenConnection {
     /// The round in which it was accepted.
     pub round: u32,
 }
+
+/// Counts a connection that is forwarded as bytes, and that a drain does not close, until it is dropped.
+#[derive(Debug)]
+pub struct OpenStream<'a>(&'a AtomicU32);
 
 /// The HTTP connections that remain after their listeners have closed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -78,6 +86,31 @@ impl Clients {
         self.open[side as usize].iter().map(|count| count.load(Relaxed)).sum()
     }
 
+    /// Counts a connection as a byte stream too.
+    pub fn enter_stream(&self, side: Direction) -> OpenStream<'_> {
+        let count = &self.byte_streams[side as usize][self.round() as usize % 2];
+        count.fetch_add(1, Relaxed);
+        OpenStream(count)
+    }
+
+    /// Number of byte streams on `side`.
+    pub fn byte_streams(&self, side: Direction) -> u32 {
+        self.byte_streams[side as usize].iter().map(|count| count.load(Relaxed)).sum()
+    }
+
+    /// Replaces the `old` report of a worker: how many of its HTTP connections of earlier rounds have only streams.
+    pub fn report_older_streams(&self, old: u32, new: u32) {
+        self.older_with_streams.fetch_add(new.wrapping_sub(old), Relaxed);
+    }
+
+    /// Whether a connection of the previous round is open that may never end: a byte stream, a tunnel, an event stream or a
+    /// gRPC call. Workers report the last three with their next sweep.
+    pub fn has_older_streams(&self) -> bool {
+        let older = (self.round() as usize + 1) % 2;
+        self.older_with_streams.load(Relaxed) > 0
+            || self.byte_streams.iter().any(|rounds| rounds[older].load(Relaxed) > 0)
+    }
+
     /// Replaces the `old` report of a worker.
     pub fn report_remaining(&self, old: Remaining, new: Remaining) {
         self.with_requests.fetch_add(new.with_requests.wrapping_sub(old.with_requests), Relaxed);
@@ -102,7 +135,7 @@ impl Clients {
         self.round.load(Relaxed)
     }
 
-    /// Starts a round. The connections of the one before the current must have closed.
+    /// Starts a round. What is still open from the one before the current then counts as new.
     pub fn start_round(&self) {
         self.round.fetch_add(1, Relaxed);
     }
@@ -148,6 +181,12 @@ impl Drop for OpenConnection {
             self.clients.last_outbound_close.store(clock::now().as_nanos(), Relaxed);
         }
         self.clients.counter(self.side, self.round).fetch_sub(1, Relaxed);
+    }
+}
+
+impl Drop for OpenStream<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Relaxed);
     }
 }
 

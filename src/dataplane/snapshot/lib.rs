@@ -37,7 +37,7 @@ mod waits;
 
 pub use adaptive::{AdaptiveLimiter, AdaptiveLive, ConcurrencySlot};
 pub use admission::Admission;
-pub use clients::{Clients, OpenConnection, Remaining};
+pub use clients::{Clients, OpenConnection, OpenStream, Remaining};
 pub use cluster::{Cluster, LoadChanges, Selections, Version, VersionSplit, Versions};
 pub use cluster_live::{ActiveRequest, ActiveRetry, ClusterLive, RequestResult};
 pub use endpoint::{Endpoint, EndpointId, EndpointLive, HealthResult, OnBehalfOf, ReportedHealth};

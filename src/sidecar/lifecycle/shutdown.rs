@@ -31,9 +31,13 @@ impl Lifecycle {
         let mut workers = outrigger_rt::spawn_blocking(move || plane.join());
         let graceful = async {
             let mut deadline = self.leave_service(application.as_mut()).await;
+            let waiting_since = clock::now();
+            if !self.kept.has_keeper {
+                self.serve_beside_streams(application.as_mut(), deadline).await;
+            }
             drain.advance(Phase::Draining);
             if let Some(application) = &mut application {
-                self.until_requests_have_ended(deadline).await;
+                self.until_requests_have_ended(waiting_since, deadline).await;
                 application.stop(drain_timeout).await;
                 clients.has_child.store(false, Relaxed);
                 deadline = clock::now().after(SHORT_DRAIN);
@@ -90,12 +94,40 @@ impl Lifecycle {
         deadline.max(clock::now().after(SHORT_DRAIN))
     }
 
-    /// Waits until the application can get its signal, which it needs to close its WebSockets and other streams.
-    async fn until_requests_have_ended(&self, deadline: Mono) {
+    /// A stream may keep the process until the deadline, and no other can have its ports meanwhile. So the listeners stay open
+    /// until only the time for the last requests is left.
+    async fn serve_beside_streams(&self, application: Option<&mut Application>, deadline: Mono) {
+        let clients = &self.state.clients;
+        let time_left = || deadline.since(clock::now()).saturating_sub(SHORT_DRAIN);
+        if let Some(application) = application {
+            // The application closes the other streams at its signal, which comes early.
+            let limit = time_left().min(POSSIBLE_STREAMS.saturating_sub(LAST_REQUESTS));
+            tokio::select! {
+                _ = within(limit, || clients.byte_streams(Direction::Inbound) == 0) => {}
+                () = application.ended() => {}
+            }
+            return;
+        }
+        // In rounds, so that a steady flow of short connections does not count.
+        while !time_left().is_zero() {
+            let started = clock::now();
+            clients.start_round();
+            within(WORKER_REPORTS, || Direction::ALL.into_iter().all(|side| clients.open(side) == 0)).await;
+            within(time_left(), || !clients.has_older_streams()).await;
+            if clock::now().since(started) <= SHORT_DRAIN {
+                return;
+            }
+        }
+    }
+
+    /// Waits until the application can get its signal, which it needs to close its WebSockets and other streams. Byte streams
+    /// have had their time from `waiting_since` on.
+    async fn until_requests_have_ended(&self, waiting_since: Mono, deadline: Mono) {
         let (clients, started) = (&self.state.clients, clock::now());
+        let for_streams = POSSIBLE_STREAMS.saturating_sub(started.since(waiting_since)).max(LAST_REQUESTS);
         within(deadline.since(started), || {
             let (open, remaining) = (clients.open(Direction::Inbound), clients.remaining());
-            let patience = if open <= remaining.with_streams { LAST_REQUESTS } else { POSSIBLE_STREAMS };
+            let patience = if open <= remaining.with_streams { LAST_REQUESTS } else { for_streams };
             open == 0 || (remaining.with_requests == 0 && clock::now().since(started) >= patience)
         })
         .await;
@@ -138,6 +170,8 @@ const SHORT_DRAIN: Duration = Duration::from_secs(2);
 const LAST_REQUESTS: Duration = Duration::from_secs(1);
 /// Time for gRPC calls whose responses have begun, and for connections that are not HTTP. They may never end.
 const POSSIBLE_STREAMS: Duration = Duration::from_secs(5);
+/// Time for the workers to report the streams of a round: three of their sweeps.
+const WORKER_REPORTS: Duration = Duration::from_millis(300);
 /// An application that has had no connection for this long counts as finished.
 const APPLICATION_PAUSE: Duration = Duration::from_secs(1);
 /// Time limit for the workers after all connections are closed.

@@ -174,6 +174,36 @@ async fn clients_that_honour_connection_close_lose_no_request_during_shutdown() 
 }
 
 #[tokio::test]
+async fn requests_are_served_while_the_shutdown_waits_for_a_tunnel_or_an_event_stream() {
+    let tunnel = "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: x\r\n\r\n";
+    let events = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n3\r\n:\n\n\r\n";
+    for (fields, head) in [("connection: upgrade\r\nupgrade: x\r\n", tunnel), ("", events)] {
+        let app = App::script(move |mut connection| async move {
+            while let Some(request) = connection.request().await {
+                if request.head.start_line.contains("/stream") {
+                    connection.send(head).await;
+                    return connection.until_closed().await;
+                }
+                connection.send(ok("served")).await;
+            }
+        })
+        .await;
+        let shutdown = json!({ "shutdown": { "grace": "0s", "drain_timeout": "1h" } });
+        let mut sidecar = Sidecar::start(with(api(&[app.endpoint()]), shutdown)).await;
+        let mut stream = Client::connect(sidecar.outbound()).await;
+        stream.send(format!("GET /stream HTTP/1.1\r\nhost: h\r\n{fields}\r\n")).await;
+        stream.head().await.expect("the stream begins");
+        sidecar.signal("TERM");
+        until_not_ready(&sidecar).await;
+        // Longer than the workers need to report the stream.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(Client::connect(sidecar.outbound()).await.get("h", "/").await.status, 200, "{head}");
+        drop(stream);
+        assert_eq!(sidecar.wait_for_exit().await.code(), Some(0));
+    }
+}
+
+#[tokio::test]
 async fn a_tunnel_lasts_until_the_drain_deadline() {
     let app = App::script(|mut connection| async move {
         connection.head().await;

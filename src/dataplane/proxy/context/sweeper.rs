@@ -142,6 +142,7 @@ pub(crate) struct Sweeper {
     room: room::Room,
     /// The last report to the shutdown.
     remaining: Cell<Remaining>,
+    older_streams: Cell<u32>,
     /// When the worker last had a client.
     last_client: Cell<Option<Mono>>,
     woken: Notify,
@@ -229,7 +230,7 @@ impl Sweeper {
             }
             true
         });
-        let mut idle_since = self.room.oldest_arriving();
+        let (mut idle_since, mut older_streams) = (self.room.oldest_arriving(), 0);
         self.connections.borrow_mut().retain(|watched| {
             let Some(state) = watched.state.upgrade() else { return false };
             match watched.permission.as_ref().map_or(Disposition::Keep, check) {
@@ -237,6 +238,7 @@ impl Sweeper {
                 Disposition::Keep | Disposition::Drain => state.request_graceful(),
                 Disposition::Abort => state.abort(),
             }
+            older_streams += u32::from(watched.round != round && state.work() != Work::Requests);
             if let Some(expired) = state.sweep(now, &watched.limits) {
                 tracing::debug!(limit = expired.as_str(), "client connection timed out");
             }
@@ -244,6 +246,7 @@ impl Sweeper {
             *longest = state.idle_since().into_iter().chain(*longest).min();
             true
         });
+        worker.clients.report_older_streams(self.older_streams.replace(older_streams), older_streams);
         for side in Direction::ALL {
             worker.pressure.set_idle_since(worker.index, side, idle_since[side as usize]);
         }

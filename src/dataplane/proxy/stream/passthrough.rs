@@ -490,6 +490,7 @@ async fn relay_until(
     let mut upstream = Tethered::new(upstream, Rc::default());
     let mut drain = record.worker.drain.clone();
     let clock = &record.worker.clock;
+    let _stream = record.worker.clients.enter_stream(record.ends().direction);
     let flows = (&mut record.up, &mut record.down);
     let copied = tokio::select! {
         copied = relay(&mut client, &mut upstream, flows, limits.tcp_idle_timeout, clock) => Some(copied),

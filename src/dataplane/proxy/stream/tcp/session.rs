@@ -2,7 +2,7 @@
 
 mod slots;
 
-use std::{cell::Cell, io, net::SocketAddr, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::Cell, future::poll_fn, io, net::SocketAddr, rc::Rc, sync::Arc, task::Poll, time::Duration};
 
 use http::{HeaderMap, Method};
 use tokio::{net::TcpStream, sync::Notify};
@@ -289,7 +289,9 @@ async fn forward(record: &mut Record<'_>, client: &mut Stream) -> Option<TcpResu
     let line = worker.pools.for_endpoint(admission.endpoint(), &cluster).lifeline();
     let mut tethered = Tethered::new(&mut *endpoint.stream, line);
     let copied = tokio::select! {
+        biased;
         copied = relay(&mut filtered, &mut tethered, flows, arrival.idle_timeout, &worker.clock) => copied,
+        () = count_once_used(worker, arrival.direction, &is_used) => Ok(()),
         () = drained_unused(worker, arrival.direction, &is_used) => Ok(()),
         () = wait_until_denied(worker, generation, &arrival) => return Some(TcpResult::Denied),
     };
@@ -427,6 +429,14 @@ async fn drained_unused(worker: &Worker, side: Direction, is_used: &Cell<bool>) 
     if is_used.get() {
         std::future::pending::<()>().await;
     }
+}
+
+/// Counts the connection as a byte stream once it has carried something. Never completes. Poll it after the relay, which sets
+/// `is_used` and wakes nobody.
+async fn count_once_used(worker: &Worker, side: Direction, is_used: &Cell<bool>) {
+    poll_fn(|_| if is_used.get() { Poll::Ready(()) } else { Poll::Pending }).await;
+    let _stream = worker.clients.enter_stream(side);
+    std::future::pending::<()>().await;
 }
 
 /// Completes when the caller of an inbound connection is no longer authorized.
