@@ -157,7 +157,7 @@ class Release:
         run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z6", "--build", self.work / architecture, package)
 
     def debian_documents(self, version: str) -> Files:
-        """What Debian's policy asks of each package."""
+        """What Debian's policy asks of each package, and the settings for its tools."""
         date = email.utils.formatdate(int(os.environ["SOURCE_DATE_EPOCH"])).replace("-0000", "+0000")
         changes = (f"outrigger ({version}) unstable; urgency=medium\n\n  * Release {VERSION}; see changelog.gz.\n\n"
                    f" -- {self.given.maintainer}  {date}\n")
@@ -165,7 +165,8 @@ class Release:
         return {f"usr/{DOC}/copyright": written["copyright"],
                 f"usr/{DOC}/changelog.gz": gzip.compress(self.manual["CHANGELOG.md"], mtime=0),
                 f"usr/{DOC}/changelog.Debian.gz": gzip.compress(changes.encode(), mtime=0),
-                "usr/share/lintian/overrides/outrigger": written["lintian-overrides"]}
+                "usr/share/lintian/overrides/outrigger": written["lintian-overrides"],
+                "etc/needrestart/conf.d/outrigger.conf": written["needrestart.conf"]}
 
     def image(self, name: str, usr: Files) -> Path:
         context, id_file = self.work / "image", self.work / "image-id"

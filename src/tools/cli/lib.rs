@@ -23,6 +23,7 @@ mod raft;
 pub mod recovery;
 mod run;
 mod status;
+mod status_streams;
 mod token;
 
 use std::process::ExitCode;

@@ -5,8 +5,8 @@ use std::{path::PathBuf, time::Duration};
 use outrigger_api::{
     Received,
     sidecar::{
-        Condition, ConditionKey, HealthReport, IdentityStatus, KeyspaceUsage, RunningStatus, ServiceCalls,
-        Status, StoreSummary, WaitingStatus,
+        Condition, ConditionKey, ConnectionCounts, HealthReport, IdentityStatus, KeyspaceUsage,
+        RunningStatus, ServiceCalls, Status, StoreSummary, WaitingStatus,
     },
 };
 use outrigger_console::{
@@ -23,7 +23,7 @@ use outrigger_types::{counted, short_duration};
 #[command(
     after_help = "Exit codes: 0 no problems, 1 cannot use the token or FILE, 2 usage error, 4 cannot reach the sidecar, 6\n\
                   access denied, 9 an error or a warning is reported, or the sidecar waits for its certificate\n\
-                  (with --fail: only if the sidecar is not ready)."
+                  (with --fail: only if the sidecar is not ready; with --streams: if any is open)."
 )]
 pub(super) struct StatusArgs {
     #[command(flatten)]
@@ -41,6 +41,10 @@ pub(super) struct StatusArgs {
     /// For probes: exit with 9 if the sidecar is not ready and with 0 if it is, regardless of other problems
     #[arg(long)]
     fail: bool,
+    /// Only list the open TCP connections, WebSockets and tunnels, which a restart would cut. With the metrics address as --admin, this
+    /// needs no token
+    #[arg(long, conflicts_with_all = ["all", "save", "replay", "fail", "output"])]
+    streams: bool,
     /// Print nothing. With --fail, asks only /readyz, which needs no token
     #[arg(short, long)]
     quiet: bool,
@@ -59,6 +63,9 @@ pub(super) fn status(args: &StatusArgs) -> Result<(), Failure> {
     if args.all || args.save.is_some() {
         return crate::observe::status_all(&args.admin, args.save.as_deref(), output).map_err(quiet);
     }
+    if args.streams {
+        return crate::status_streams::status_streams(&args.admin, args.quiet).map_err(quiet);
+    }
     if args.fail && args.quiet {
         return match args.admin.get::<HealthReport>("/readyz") {
             Ok(report) => ensure(report.ok, exit::UNHEALTHY),
@@ -68,7 +75,7 @@ pub(super) fn status(args: &StatusArgs) -> Result<(), Failure> {
     }
     let status: Received<Status> = args.admin.get("/v1/status").map_err(|error| quiet(error.into()))?;
     if !args.quiet {
-        args.output.print(&status, |status| text(status));
+        args.output.print(&status, |status| text(status) + &other_version(status, &args.admin));
     }
     let is_healthy = match &status.document {
         Status::Waiting(_) => false,
@@ -76,6 +83,18 @@ pub(super) fn status(args: &StatusArgs) -> Result<(), Failure> {
         Status::Running(status) => !has_problems(status),
     };
     ensure(is_healthy, exit::UNHEALTHY)
+}
+
+/// Stands in for the condition `restart-due`, which a sidecar of release 0.5 does not have.
+fn other_version(status: &Status, admin: &AdminArgs) -> String {
+    const OWN: &str = env!("CARGO_PKG_VERSION");
+    match status {
+        Status::Running(status) if status.version.starts_with("0.5.") && admin.is_local() => format!(
+            "\nThis program has version {OWN}. If it is the installed one, a restart is due; {}\n",
+            printable(&ConnectionCounts::cut_by_restart(&status.connections))
+        ),
+        Status::Running(_) | Status::Waiting(_) => String::new(),
+    }
 }
 
 /// Returns whether there is an error or a warning.

@@ -223,8 +223,7 @@ impl AdminArgs {
     /// none if a token was given, or if the sidecar is on another machine.
     pub fn with_default_tokens(&self) -> Vec<Self> {
         let is_given = self.token_file.as_deref().is_some_and(|file| !file.as_os_str().is_empty());
-        let is_local = self.admin.as_ref().is_none_or(AdminAddress::is_local);
-        let files = default_token_files().filter(|_| !is_given && is_local);
+        let files = default_token_files().filter(|_| !is_given && self.is_local());
         files.map(|file| Self { token_file: Some(file), is_token_default: true, ..self.clone() }).collect()
     }
 
@@ -232,10 +231,15 @@ impl AdminArgs {
     /// machine.
     pub fn or_token_in(&self, file: PathBuf) -> Self {
         let is_given = self.token_file.as_deref().is_some_and(|file| !file.as_os_str().is_empty());
-        if is_given || !file.exists() || !self.admin.as_ref().is_none_or(AdminAddress::is_local) {
+        if is_given || !file.exists() || !self.is_local() {
             return self.clone();
         }
         Self { token_file: Some(file), is_token_default: true, ..self.clone() }
+    }
+
+    /// Returns whether the sidecar is on this machine.
+    pub fn is_local(&self) -> bool {
+        self.admin.as_ref().is_none_or(AdminAddress::is_local)
     }
 
     /// Returns the same arguments with `wait` added to the timeout.

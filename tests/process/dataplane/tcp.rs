@@ -270,6 +270,67 @@ async fn open_connections_live_until_the_drain_deadline_and_are_then_cut() {
 }
 
 #[tokio::test]
+async fn a_stopping_sidecar_accepts_connections_while_it_waits_for_an_idle_one() {
+    let app = echo().await;
+    let shutdown = json!({ "grace": "0s", "drain_timeout": "1h" });
+    let config = json!({ "shutdown": shutdown, "service": { "protocol": "tcp", "address": app.endpoint() } });
+    let mut sidecar = Sidecar::start(sidecar::with(postgres(&[app.endpoint()]), config)).await;
+    let listeners = [address(&sidecar, "db").await, sidecar.inbound()];
+    let used = async |listener| {
+        let mut client = Client::connect(listener).await;
+        client.send("x").await;
+        assert_eq!(client.bytes(1).await, b"x");
+        client
+    };
+    let idle = used(listeners[0]).await;
+    sidecar.signal("TERM");
+    wait_until("the sidecar stops", || sidecar.log().contains("wait for callers is over")).await;
+    // Longer than it waits for an application that has just closed a connection.
+    tokio::time::sleep(Duration::from_millis(1500)).await;
+    for listener in listeners {
+        used(listener).await;
+    }
+    // It has carried nothing, so it does not keep the process.
+    let _unused = Client::connect(listeners[0]).await;
+    drop(idle);
+    assert!(sidecar.wait_for_exit().await.success());
+}
+
+#[tokio::test]
+async fn status_says_that_a_restart_is_due_and_what_it_would_cut() {
+    let (app, directory) = (echo().await, sidecar::Directory::new());
+    let program = directory.0.join("outrigger");
+    std::fs::copy(sidecar::binary_path(), &program).unwrap();
+    let start = format!("exec {} \"$@\"", program.display());
+    let sidecar = Sidecar::start_after(postgres(&[app.endpoint()]), &start).await;
+    let streams = || {
+        let output = sidecar::run(&["status", "--streams", "--admin", &sidecar.admin().to_string()]);
+        (output.status.code(), String::from_utf8(output.stdout).unwrap())
+    };
+    let due = async || {
+        let conditions = sidecar.status().await["conditions"].as_array()?.clone();
+        Some(conditions.iter().find(|one| one["name"] == "restart-due")?["text"].as_str()?.to_owned())
+    };
+    let mut client = Client::connect(address(&sidecar, "db").await).await;
+    client.send("x").await;
+    client.bytes(1).await;
+    assert_eq!((streams(), due().await), ((Some(9), "1 open to postgres\n".to_owned()), None));
+
+    std::fs::remove_file(&program).unwrap();
+    std::fs::write(&program, "the next release").unwrap();
+    let text = eventually("a restart is due", due).await;
+    assert!(
+        text.contains("would cut these TCP connections and tunnels: 1 from ") && text.contains("to postgres"),
+        "{text}"
+    );
+
+    drop(client);
+    wait_until("no stream is open", || streams().0 == Some(0)).await;
+    eventually("a restart cuts nothing", async || due().await.filter(|text| text.contains("cut no TCP")))
+        .await;
+}
+
+#[tokio::test]
 async fn the_drain_ends_when_the_last_connection_closes() {
     let app = echo().await;
     let config = json!({ "shutdown": { "grace": "0s", "drain_timeout": "1h" } });

@@ -33,3 +33,22 @@ pub struct ConnectionCounts {
     /// Why one of the recent connections failed or was denied.
     pub reason: Option<String>,
 }
+
+impl ConnectionCounts {
+    /// Says what a restart of the sidecar with these connections would cut.
+    pub fn cut_by_restart(all: &[Self]) -> String {
+        const MAX_NAMED: usize = 5;
+        let mut open: Vec<&Self> = all.iter().filter(|one| one.open > 0).collect();
+        open.sort_by_key(|one| std::cmp::Reverse(one.open));
+        let name = |one: &&Self| {
+            let port = one.port.map(|port| format!(":{port}")).unwrap_or_default();
+            format!("{} from {} to {}{port}", one.open, one.from, one.host.as_ref().unwrap_or(&one.to))
+        };
+        let named = open.iter().take(MAX_NAMED).map(name).collect::<Vec<_>>().join(", ");
+        match open.iter().skip(MAX_NAMED).map(|one| one.open).sum::<u64>() {
+            _ if open.is_empty() => "it would cut no TCP connection or tunnel now".to_owned(),
+            0 => format!("it would cut these TCP connections and tunnels: {named}"),
+            more => format!("it would cut these TCP connections and tunnels: {named}, and {more} more"),
+        }
+    }
+}

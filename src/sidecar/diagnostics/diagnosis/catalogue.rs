@@ -179,6 +179,10 @@ catalogue! {
         /// Some changed keys of the configuration file take effect only after a restart.
         RestartAwaited = "restart-awaited", Note, [], Counted, "these changed keys require a restart: ",
             "restart the sidecar at a convenient time";
+        /// Another version of the program is installed, but the sidecar still runs the old one. The package does not
+        /// [restart a sidecar](lifecycle.md#upgrades-and-open-connections) that has open TCP connections or tunnels.
+        RestartDue = "restart-due", Warning, [], Counted, "a restart is due, because another program is installed; ",
+            "restart the sidecar when its clients can connect again; stop a node of a cluster, such as a broker, before its sidecar";
         /// This sidecar [ignores](shared-configuration.md#when-an-entry-is-rejected-or-ignored) a shared route, rule, policy or limit.
         /// The message says why.
         SharedLeftOut = "shared-left-out", Warning, [Shared], Counted, "the shared entry `{}` is rejected by this sidecar: ",

@@ -104,6 +104,8 @@ observed! {
         disks: Vec<Disk>,
         refused_configuration: Option<Error>,
         pending_restart: Vec<String>,
+        /// What a restart would cut, if another program has replaced the one that runs.
+        restart_due: Option<String>,
         rejected_entries: Vec<Error>,
         /// The number of its shared entries, and the revision of the newest.
         entries: (usize, u64),

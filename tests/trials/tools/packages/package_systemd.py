@@ -5,6 +5,7 @@ import contextlib
 import http.client
 import os
 import shutil
+import socket
 import subprocess
 import threading
 import time
@@ -146,6 +147,34 @@ def check_upgrade(machine: Machine, caller: Machine) -> None:
     check(machine.sidecar() != before and program == "/usr/bin/outrigger\n", "  which then runs the new binary", said + program)
 
 
+def check_open_tunnel(shop: Machine, web: Machine) -> None:
+    """A tunnel from web to shop is open while both get a package. The sidecar of cart has none."""
+    def cart() -> str:
+        return web.run("systemctl show --value -p MainPID outrigger@cart")
+
+    def echoes() -> bool:
+        tunnel.sendall(b"ping")
+        return tunnel.recv(4) == b"ping"
+
+    with web.network.inside():
+        tunnel = socket.create_connection(("127.0.0.1", 15001), timeout=30)
+    with tunnel:
+        tunnel.sendall(b"GET / HTTP/1.1\r\nHost: shop\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\n")
+        check(tunnel.recv(4096).startswith(b"HTTP/1.1 101") and echoes(), "a tunnel is open")
+        cart_before = cart()
+        for machine in (web, shop):
+            before = machine.sidecar()
+            said = machine.follow("Update", NEXT_RELEASE)
+            check("would cut its TCP" in said and machine.sidecar() == before and echoes(),
+                  f"the package leaves the sidecar of {machine.name} running, and says why", said)
+            said = machine.run("outrigger status || true")
+            check("restart-due" in said and "1 from web to shop" in said, "  status says what a restart would cut", said)
+        check(cart() != cart_before, "an instance without a stream is restarted")
+    for machine in (web, shop):
+        said = machine.run("systemctl restart outrigger; outrigger status || true")
+        check("restart-due" not in said, f"a restart of {machine.name} ends the warning", said)
+
+
 def check_removal(shop: Machine, web: Machine) -> None:
     web.run("systemctl disable --now outrigger")
     web.follow("From the package", NEXT_RELEASE)
@@ -174,6 +203,7 @@ def trial(work: Path) -> None:
         check_reload(web)
         for machine in (web, shop):
             check_upgrade(machine, web)
+        check_open_tunnel(shop, web)
         check_removal(shop, web)
     except SystemExit:
         for machine in (shop, web):

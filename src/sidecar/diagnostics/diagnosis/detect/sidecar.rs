@@ -43,6 +43,7 @@ fn process(found: &mut Findings<'_>) {
     found.add_errors(SharedLeftOut, &process.rejected_entries);
     found.add_errors(SpanExportFailing, &process.span_export);
     found.add_names(RestartAwaited, &process.pending_restart);
+    found.add_quote(RestartDue, process.restart_due.as_deref());
     found.add_names(KubernetesFailing, &process.kubernetes_errors);
     found.add_names(PodsOutsideMesh, &process.pods_outside);
     if let Some(gap) = process.capture_gap {

@@ -144,6 +144,10 @@ an invalid file:
   seen: { process: { refused_configuration: { text: unknown key } } }
   is: warning configuration-refused
 
+a program that was replaced:
+  seen: { process: { restart_due: it would cut 1 connection } }
+  is: warning restart-due
+
 a key that needs a restart:
   seen: { process: { pending_restart: [workers] } }
   is: note restart-awaited

@@ -22,7 +22,7 @@ use crate::{
         ports::PortChecks,
     },
 };
-use outrigger_api::{mesh::MemberStatus, rfc3339};
+use outrigger_api::{mesh::MemberStatus, rfc3339, sidecar::ConnectionCounts};
 use outrigger_authority::validity_period;
 use outrigger_certificates::identity::Invalidity;
 use outrigger_identity::{ChainRole, Validity, jwt::Verifier};
@@ -143,6 +143,12 @@ impl<'a> Collector<'a> {
                 .or(refused)
                 .map(|(at, text)| error("", &text, Some(at))),
             pending_restart: running.pending_restart.clone(),
+            restart_due: super::restart::is_program_replaced().then(|| {
+                ConnectionCounts::cut_by_restart(&summarise(
+                    &self.connections,
+                    &running.bundle.directory.local.name,
+                ))
+            }),
             rejected_entries: rejected.collect(),
             entries: (records.len(), records.iter().map(|entry| entry.revision.0).max().unwrap_or(0)),
             kubernetes_errors: running.kubernetes_problems.clone(),

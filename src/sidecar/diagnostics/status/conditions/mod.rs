@@ -8,6 +8,7 @@ mod collect;
 mod disk;
 mod failures;
 mod recent_calls;
+mod restart;
 mod streak;
 mod trend;
 mod trouble;
