@@ -49,8 +49,8 @@ class JoinedMember(NetworkMember):
     """Keeps the configuration file that `init` or `join` has written. `configuration()` is merged over it by a variable."""
 
     def __init__(self, mesh: NetworkMesh, name: str, host: testnet.NetworkHost, service: str, release: Release,
-                 is_server: bool) -> None:
-        super().__init__(mesh, name, host, service)
+                 is_server: bool, directory: str = "") -> None:
+        super().__init__(mesh, name, host, service, directory=directory)
         self.release, self.is_server = release, is_server
         # All that a lost disk loses. The log is beside it.
         self.disk = self.directory / "disk"

@@ -53,4 +53,4 @@ def restore_mesh(world: World, removes_lost_servers: bool = False) -> None:
         for lost in before:
             if lost is not server:
                 # The backup may be older than that server.
-                world.insist(server, "members", "remove", lost, "--yes", accepted=(0, NOT_FOUND))
+                world.insist(server, "members", "remove", lost.removal_name, "--yes", accepted=(0, NOT_FOUND))

@@ -14,8 +14,15 @@ def remove(world: World, machine: Machine) -> None:
     world.journal.step(f"  remove {machine}")
     # Keeps a copy of the certificate, in case the machine deletes or replaces it.
     machine.leaf()
-    world.insist(world.a_server(but=machine), "members", "remove", machine, *(["--yes"] if machine.is_server else []))
+    world.insist(world.a_server(but=machine), "members", "remove", machine.removal_name, *(["--yes"] if machine.is_server else []))
     world.model.ban(machine)
+
+
+def remove_predecessor(world: World, successor: Machine) -> None:
+    """The successor has banned it by taking its name. The removal also replaces the gossip key, and must spare the successor."""
+    world.journal.step(f"  remove the machine that was {successor} before")
+    world.insist(world.a_server(but=successor), "members", "remove", f"{successor}@earlier",
+                 *(["--yes"] if successor.is_server else []))
 
 
 def revoke(world: World, member: Machine) -> None:

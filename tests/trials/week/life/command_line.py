@@ -1,5 +1,7 @@
 """Months in the life of a mesh, in a minute: machines join, are removed and revoked; keys, roots and servers are replaced;
-backups are restored. Meanwhile sidecars are killed, paused, cut off, switched off for weeks, and get new addresses.
+groups scale in; names are reused; backups are restored.
+Meanwhile sidecars are killed, paused, cut off, switched off for weeks, and get new addresses;
+disks return to snapshots.
 
 Safety: a sidecar that has refused a banned machine never admits it again, whatever is restarted or restored.
 Recovery: when a fault ends, every machine that is not banned calls and serves again without a command.

@@ -92,6 +92,24 @@ def all_off_for_long(world: World, victims: list[Machine]) -> Iterator[None]:
     off_for(world, world.existing(), world.chance.choice(LONG_TIMES))
 
 
+def disks_go_back(world: World, victims: list[Machine]) -> Iterator[None]:
+    """The victims and a server take part in the operations, and then return to snapshots from before. They forget bans that way."""
+    model = world.model
+    machines = victims if any(one.is_server for one in victims) else [*victims, world.shuffled(model.expendable(model.servers))[0]]
+    learned, epoch = dict(model.learned), model.restores
+    for machine in machines:
+        machine.take_snapshot()
+    yield
+    # After a restore, the old disk of a server belongs to an earlier epoch of the store.
+    returning = [one for one in machines if not one.is_scrapped and not (one.is_server and model.restores != epoch)]
+    world.journal.step(f"  {returning} return to their snapshots")
+    world.switch_off(*returning)
+    for machine in returning:
+        machine.return_to_snapshot()
+    model.learned = {pair: since for pair, since in model.learned.items() if pair[0] not in returning or pair in learned}
+    world.switch_on(*returning)
+
+
 def move_while_off(world: World, victims: list[Machine]) -> Iterator[None]:
     world.switch_off(*victims)
     with away(world, victims):
@@ -112,4 +130,4 @@ def move_while_running(world: World, victims: list[Machine]) -> Iterator[None]:
 
 
 FAULTS: tuple[Fault, ...] = (kill, pause, partition, isolated_restart, power_cut, some_off_for_long, servers_off_for_long,
-                             all_off_for_long, move_while_off, move_while_running)
+                             all_off_for_long, disks_go_back, move_while_off, move_while_running)

@@ -29,7 +29,10 @@ def set_rule(world: World, action: str, caller: str, callee: str) -> None:
 def add(world: World, *services: str, but: Machine | None = None) -> list[Machine]:
     """Any server `but` this one invites a new machine for each of `services`. Waits until all are ready."""
     server = world.a_server(but)
-    machines = [world.new_machine(service) for service in services]
+    return admit(world, server, [world.new_machine(service) for service in services])
+
+
+def admit(world: World, server: Machine, machines: list[Machine]) -> list[Machine]:
     # An invitation that is made twice would stay usable.
     until_store_works(world, [server])
 

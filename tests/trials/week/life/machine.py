@@ -3,6 +3,7 @@
 import contextlib
 import http.client
 import json
+import shutil
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -20,7 +21,7 @@ CALL_SECONDS = 1.5
 
 @dataclass(frozen=True)
 class Reply:
-    """The status is 0 without a response. `instance` is the machine whose application has responded."""
+    """The status is 0 without a response. `instance` is the label of the machine whose application has responded."""
 
     status: int
     instance: str | None
@@ -32,8 +33,10 @@ class Reply:
 
 class Machine(JoinedMember):
     def __init__(self, mesh: NetworkMesh, name: str, host: testnet.NetworkHost, service: str, release: Release,
-                 is_server: bool) -> None:
-        super().__init__(mesh, name, host, service, release, is_server)
+                 is_server: bool, label: str) -> None:
+        super().__init__(mesh, name, host, service, release, is_server, label)
+        # Unlike the name, no other machine ever has it.
+        self.label = label
         # Machines reach each other if they are on the same side.
         self.side = 0
         # Whether the trial has started the sidecar, and has not ended it since.
@@ -49,8 +52,13 @@ class Machine(JoinedMember):
     def responds(self) -> bool:
         return self.is_running and not self.is_stopped
 
+    @property
+    def removal_name(self) -> str:
+        """For `members remove`, which does not guess if the name has had another machine."""
+        return self.name if self.name == self.label else f"{self.name}@all"
+
     def start_application(self) -> None:
-        echo = [echo_binary(), "--listen", APP, "--name", self.name, "--workers", 1]
+        echo = [echo_binary(), "--listen", APP, "--name", self.label, "--workers", 1]
         self.apps[self.host] = self.host.spawn(echo, log=self.directory / "app.log")
 
     def start(self) -> Self:
@@ -63,6 +71,18 @@ class Machine(JoinedMember):
         super().kill()
         if was_running:
             clean_up_after(self.child.pid)
+
+    def take_snapshot(self) -> None:
+        """Copies its disk at one moment, as a snapshot of its virtual machine does. It replaces the last one."""
+        shutil.rmtree(self.directory / "snapshot", ignore_errors=True)
+        self.stop()
+        shutil.copytree(self.disk, self.directory / "snapshot", symlinks=True)
+        self.go_on()
+
+    def return_to_snapshot(self) -> None:
+        with self.copying:
+            shutil.rmtree(self.disk)
+            (self.directory / "snapshot").rename(self.disk)
 
     def change_address(self, address: str) -> None:
         """The machine loses its old address, as with a new DHCP lease."""
@@ -99,6 +119,10 @@ class Machine(JoinedMember):
                 return Reply(0, None, repr(error))
         return Reply(response.status, response.headers["x-instance"], text)
 
+    def targets(self) -> set[str]:
+        """The names of the members that it tells Prometheus to watch."""
+        return {target["labels"]["node"] for target in self.get("/v1/members/targets") or []}
+
     def summary(self) -> str:
         """Its state and what its `status` complains about, in one line."""
         state = "paused" if self.responds != self.is_running else "running" if self.is_running else "off"
@@ -106,4 +130,4 @@ class Machine(JoinedMember):
         # A sidecar that is still starting has no conditions.
         problems = [json.dumps(status)[:500]] if "conditions" not in status else [
             f"{one['name']}: {one['text'][:200]}" for one in status["conditions"] if one["severity"] != "note"]
-        return "; ".join([f"{self} of {self.service} at {self.host} on side {self.side} is {state}", *problems])
+        return "; ".join([f"{self.label} of {self.service} at {self.host} on side {self.side} is {state}", *problems])

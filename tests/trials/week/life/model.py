@@ -26,6 +26,8 @@ class Model:
     banned: list[Machine] = field(default_factory=list)
     # Those of them that were never removed.
     revoked: list[Machine] = field(default_factory=list)
+    # Disposable members that have ended.
+    departed: list[Machine] = field(default_factory=list)
     # Those that keep their process through a long run.
     lasting: list[Machine] = field(default_factory=list)
     # Pairs of a calling and a called service. All other calls are allowed.
@@ -38,9 +40,13 @@ class Model:
     renewed_at: int = 0
     # Whether the clock has jumped since then.
     is_renewal_due: bool = False
-    was_restored: bool = False
+    restores: int = 0
     # The latest one.
     backup: Backup | None = None
+
+    @property
+    def was_restored(self) -> bool:
+        return self.restores > 0
 
     @property
     def machines(self) -> list[Machine]:
@@ -77,7 +83,7 @@ class Model:
 
     def restore(self, backup: Backup) -> None:
         """The rules go back, and so does what the restored server knows. The bans and what members know of them stay."""
-        self.servers, self.was_restored = [backup.server], True
+        self.servers, self.restores = [backup.server], self.restores + 1
         self.denied = set(backup.denied)
         self.learned = {(sidecar, banned): since for (sidecar, banned), since in self.learned.items()
                         if sidecar is not backup.server or banned in backup.known_bans}

@@ -5,7 +5,7 @@ Each one keeps to the limits of the design, and leaves three servers and at leas
 import contextlib
 from collections.abc import Callable, Iterator
 
-from week.life import backups, bans, joining, rotations
+from week.life import backups, bans, groups, joining, rotations
 from week.life.clock import DAY, HOUR
 from week.life.machine import Machine
 from week.life.recovery import until_renewed, until_store_works, until_voters
@@ -79,6 +79,10 @@ def replace_server(world: World, state: State) -> None:
         bans.remove(world, server)
     if not comes_first:
         joining.add(world, SERVER_SERVICE)
+    after_removal_of_server(world, server)
+
+
+def after_removal_of_server(world: World, server: Machine) -> None:
     until_voters(world)
     # The backup of a removed server brings no mesh back.
     if world.model.backup is not None and world.model.backup.server is server:
@@ -95,6 +99,31 @@ def replace_dead_server(world: World) -> None:
 
 def replace_cut_off_server(world: World) -> None:
     replace_server(world, World.cut_off)
+
+
+def reuse_name(world: World, lost: Machine) -> None:
+    """A new machine takes the name of a lost one, which is removed afterwards. Then the old disk turns up again."""
+    world.journal.step(f"  {lost} is replaced under its name")
+    lost.leaf()
+    with dead(world, lost):
+        world.model.ban(lost)
+        successor = world.new_machine(lost.service, lost.name)
+        joining.admit(world, world.a_server(), [successor])
+        bans.remove_predecessor(world, successor)
+
+
+def reuse_member_name(world: World) -> None:
+    reuse_name(world, a_member_to_ban(world, must_be_known=True))
+
+
+def reuse_server_name(world: World) -> None:
+    server = world.chance.choice(world.present(world.model.expendable(world.model.servers)))
+    reuse_name(world, server)
+    after_removal_of_server(world, server)
+
+
+def scale_in(world: World) -> None:
+    groups.scale_out_and_in(world, world.chance.choice(MEMBER_SERVICES))
 
 
 def revoke(world: World) -> None:
@@ -147,6 +176,7 @@ def renew(world: World) -> None:
 # Restores come twice, because most faults need something that has happened since the backup.
 OPERATIONS: tuple[Operation, ...] = (
     join, remove_running_member, remove_dead_member, remove_cut_off_member, replace_running_server, replace_dead_server,
-    replace_cut_off_server, revoke, deny, rotate_gossip_key, rotate_root, back_up, restore, restore, renew)
+    replace_cut_off_server, reuse_member_name, reuse_server_name, scale_in, revoke, deny, rotate_gossip_key, rotate_root, back_up,
+    restore, restore, renew)
 # No server may be away during these.
-NEED_ALL_SERVERS = (replace_running_server, replace_dead_server, replace_cut_off_server, restore)
+NEED_ALL_SERVERS = (replace_running_server, replace_dead_server, replace_cut_off_server, reuse_server_name, restore)

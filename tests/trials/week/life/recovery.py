@@ -23,6 +23,7 @@ def settle(world: World) -> None:
     until_acquainted(world, model.machines)
     until_store_is_whole(world)
     until_calls_work(world)
+    until_targets_are_current(world, model.servers)
     world.expect(Promise.RECOVERY, "denied calls get 403", lambda: undenied(world))
     if model.banned:
         world.expect(Promise.BANS, "banned machines are out", lambda: intrusions(world))
@@ -64,6 +65,13 @@ def until_acquainted(world: World, machines: Sequence[Machine]) -> None:
     world.expect(Promise.RECOVERY, "the members see each other", lambda: [line for one in machines for line in unknown_to(one)])
 
 
+def until_targets_are_current(world: World, servers: Sequence[Machine]) -> None:
+    """Prometheus would alert for a disposable member that has ended."""
+    if departed := {machine.name for machine in world.model.departed}:
+        world.expect(Promise.RECOVERY, "no disposable member that has ended is a target",
+                     lambda: [f"{server} lists {sorted(left)}" for server in servers if (left := departed & server.targets())])
+
+
 def until_voters(world: World) -> None:
     """The servers are the voters, as far as those that are present know."""
     servers = world.model.servers
@@ -97,7 +105,7 @@ def until_calls_work(world: World) -> None:
                for caller in model.machines}
 
     def try_service(caller: Machine, service: str) -> tuple[set[str | None], str]:
-        wanted = {callee.name for callee in missing[caller] if callee.service == service}
+        wanted = {callee.label for callee in missing[caller] if callee.service == service}
         reached: set[str | None] = set()
         for _ in range(CALLS_IN_A_ROW):
             reply = caller.call(service)
@@ -112,7 +120,7 @@ def until_calls_work(world: World) -> None:
         tries = [(caller, service) for caller in missing for service in sorted({callee.service for callee in missing[caller]})]
         lines = []
         for (caller, service), (reached, line) in zip(tries, list(world.threads.map(lambda one: try_service(*one), tries))):
-            missing[caller] = [callee for callee in missing[caller] if callee.name not in reached]
+            missing[caller] = [callee for callee in missing[caller] if callee.label not in reached]
             lines += [line] if any(callee.service == service for callee in missing[caller]) else []
         return lines
 

@@ -69,17 +69,18 @@ class World(NetworkMesh):
         """One on which the operator can work."""
         return self.chance.choice([server for server in self.present(self.model.servers) if server is not but])
 
-    def new_machine(self, service: str) -> Machine:
-        """It has an empty disk, and an address that no machine had lately."""
+    def new_machine(self, service: str, name: str = "") -> Machine:
+        """It has an empty disk, and an address that no machine had lately. `name` is that of an earlier machine."""
         for old in [machine for machine in self.model.banned if not machine.is_scrapped][:-RUNNING_BANNED]:
             self.scrap(old)
         self.numbers[service] += 1
         host = next(host for host in self.network.hosts if all(machine.host is not host for machine in self.existing()))
-        machine = Machine(self, f"{service}-{self.numbers[service]}", host, service, self.release, service == SERVER_SERVICE)
+        label = f"{service}-{self.numbers[service]}"
+        machine = Machine(self, name or label, host, service, self.release, service == SERVER_SERVICE, label)
         machine.launcher, machine.before_start = self.clock.launcher, self.before_start
         machine.settings = merged(IN_TURN, self.settings)
         machine.change_address(self.new_address())
-        self.journal.note(f"  {machine} is a new machine at {host}")
+        self.journal.note(f"  {machine} is a new machine at {host}, with its files in {label}")
         return machine
 
     def new_address(self) -> str:
