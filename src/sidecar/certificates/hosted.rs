@@ -1,6 +1,6 @@
 //! The authority in a running sidecar: carries out the orders of its service one at a time, and keeps a replica current.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::sync::oneshot;
 
@@ -266,15 +266,16 @@ impl AuthorityTask {
     }
 
     /// For [`ReplicaNote::older`].
-    fn older_servers(&self) -> Vec<String> {
-        let status = self.store().map(EmbeddedStore::status).unwrap_or_default();
+    fn older_servers(&self) -> Option<Vec<String>> {
+        let status = self.store().map(EmbeddedStore::status).filter(|status| !status.voters.is_empty())?;
         let view = self.members.as_ref().map(Handle::view).unwrap_or_default();
-        let is_current = |id: &str| {
-            let member = view.members.iter().find(|member| member.id.to_string() == id);
-            member.and_then(|member| member.facts.as_ref()).is_some_and(|facts| facts.knows_release_0_6())
-        };
-        let replicas = status.voters.into_iter().chain(status.standbys);
-        replicas.filter(|replica| !is_current(&replica.id)).map(|replica| replica.node).collect()
+        // A server that has just joined has a replica of the authority, but none of the store yet.
+        let facts = || view.members.iter().filter_map(|member| member.facts.as_deref());
+        let announced = facts().filter(|facts| facts.is_server()).map(|facts| facts.node.to_string());
+        let replicas = status.voters.into_iter().chain(status.standbys).map(|replica| replica.node);
+        let mut older: BTreeSet<String> = replicas.chain(announced).collect();
+        older.retain(|node| !facts().any(|facts| *facts.node == **node && facts.knows_release_0_6()));
+        Some(older.into_iter().collect())
     }
 
     async fn sync(&mut self) -> Result<(), String> {

@@ -1,6 +1,6 @@
 //! `outrigger invite --make-disposable`, and what a mesh needs before it can have disposable invitations.
 
-use crate::replication::{catch_up, confirm_replication};
+use crate::replication::{catch_up, confirm_replication, is_unstarted_founder};
 use outrigger_console::{
     exit,
     failure::Failure,
@@ -49,13 +49,13 @@ pub(super) fn check_servers(authority: &Authority) -> Result<(), Failure> {
         )
         .with_hint("set `mtls.ca.authority.replicated: true` here, and restart the sidecar"));
     };
-    if note.older.is_empty() {
-        return Ok(());
-    }
-    let problem = format!(
-        "these servers run a release without disposable members, or are absent: {}",
-        note.older.join(", ")
-    );
+    let older = match &note.older {
+        _ if is_unstarted_founder(authority, &note) => return Ok(()),
+        Some(older) if older.is_empty() => return Ok(()),
+        Some(older) => older.join(", "),
+        None => "this one".to_owned(),
+    };
+    let problem = format!("these servers run a release without disposable members, or do not run: {older}");
     Err(Failure::new(exit::CONFLICT, problem)
         .with_hint("upgrade, start or remove them first; nothing was changed"))
 }

@@ -78,7 +78,7 @@ pub fn confirm_replication(authority: &Authority) -> Result<(), Failure> {
 
 /// Whether `init` has made the directory and its sidecar has not run, so that there is no other server to wait for. The
 /// directory of a later server has its own certificate from the start.
-fn is_unstarted_founder(authority: &Authority, note: &ReplicaNote) -> bool {
+pub(crate) fn is_unstarted_founder(authority: &Authority, note: &ReplicaNote) -> bool {
     *note == ReplicaNote::default()
         && authority.status(clock::wall()).is_ok_and(|status| status.leaves.is_empty())
 }

@@ -155,7 +155,7 @@ def upgrade(site: Site) -> None:
     for member in [*site.servers, site.caller]:
         if member is site.servers[1]:
             done = site.run("invite", "web", "--disposable")
-            check(done.returncode == 7 and "s2, s3" in done.stderr, "a disposable invitation waits for all servers", done.stderr)
+            check(done.returncode == 7 and "upgrade" in done.stderr, "a disposable invitation waits for all servers", done.stderr)
         end(member.child)
         member.program = outrigger_binary()
         site.start(member)

@@ -64,9 +64,9 @@ pub struct ReplicaNote {
     /// Names of the voters of the store, and whether each is alive.
     #[serde(default)]
     pub voters: Vec<(String, bool)>,
-    /// Names of the servers that run a release before 0.6, or may.
+    /// Names of the servers that run a release before 0.6, or may. `None` if this one does, or knows no store yet.
     #[serde(default)]
-    pub older: Vec<String>,
+    pub older: Option<Vec<String>>,
 }
 
 impl Authority {
