@@ -289,6 +289,7 @@ def main(folder: Path, processes: contextlib.ExitStack) -> None:
         Task(site, token).fails(6, "no current key", "a token of a withdrawn key is refused")
     wait_for(lambda: "no problems" in site.command("status", "--all"), "status --all is clean", SECONDS,
              lambda: site.command("status", "--all"), pause=1)
+    site.check_load("status --all is clean")
 
 
 if __name__ == "__main__":

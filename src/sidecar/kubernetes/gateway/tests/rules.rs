@@ -39,6 +39,15 @@ routes: { in: { match: { hosts: [api.NS_80] }, service: v1.NS_80, mirror: [{ ser
 }
 
 #[test]
+fn no_config_map_gives_out_an_identity() {
+    let file =
+        "tasks: { a: { issuer: 'https://id.example', audience: a, claims: { sub: a }, service: web.prod } }";
+    for result in read(&[config_map("mesh", "m", file), config_map("prod", "m", file)]) {
+        assert!(result.unwrap_err().contains("operator token"));
+    }
+}
+
+#[test]
 fn only_the_namespace_of_the_servers_may_affect_others() {
     let own = "match: { hosts: [api.prod_80] }";
     for file in [
