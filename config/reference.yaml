@@ -575,7 +575,7 @@ mtls:
   #   # With `authority`, for how long after the end of its certificate a machine gets a new one without an invitation. At most
   #   # 365d; `0s` turns it off
   #   renew_after_expiry: 90d
-  #   node: web-1 # With `builtin`, the name of this instance of the service. Default: the host name
+  #   node: web-1 # With `builtin`, the name of this instance of the service. Default: `mesh.node`, or the host name
 
 # Access rules: who may call this service on the inbound listener. By default, a sidecar that does not use mutual TLS allows every
 # caller, and a sidecar that uses mutual TLS denies every caller

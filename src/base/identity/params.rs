@@ -70,11 +70,17 @@ pub struct Builtin {
     pub renew_after_expiry: Duration,
     /// Whether the file leaves the lifetime to the servers; `leaf_ttl` is then only their default.
     pub takes_servers_ttl: bool,
-    /// Name of this instance of the service; `None` for the host name.
+    /// Name of this instance of the service; `None` for its name in the mesh, or else the host name.
     pub node: Option<NodeName>,
 }
 
 impl Builtin {
+    /// Whether the sidecar announces `mesh.node` whatever its certificate says, since others may have the name in that.
+    /// Otherwise it has got a name of its own when it joined, and keeps it.
+    pub const fn follows_mesh_node(&self) -> bool {
+        self.pod_volume.is_none() && (self.token_file.is_some() || self.node.is_none())
+    }
+
     /// Reads the join token; `None` if none is configured. Blocks.
     ///
     /// # Errors

@@ -39,6 +39,9 @@ pub struct JoinRequest {
     /// The signature of its machine on `csr`; missing from release 0.4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<String>,
+    /// That of the machine which it has been so far, if it joins again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former: Option<String>,
     /// Its clock, in seconds since 1970.
     pub time: u64,
 }

@@ -26,6 +26,8 @@ pub(super) const LAST_KNOWN_QUERY: &str = "last_known";
 /// machine, and the second a certificate that would fail the handshake, in Base64.
 pub(super) const MACHINE_FIELD: &str = "outrigger-machine";
 pub(super) const SHOWN_FIELD: &str = "outrigger-certificate";
+/// Header field of a client whose `node` is its name in the mesh, which a renewed certificate should have.
+pub(super) const MEMBER_FIELD: &str = "outrigger-member";
 /// Header field of a client that takes roots and bans from the record of trust, so that an old bundle does no harm.
 pub(super) const RECORD_FIELD: &str = "outrigger-record";
 

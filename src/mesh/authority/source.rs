@@ -12,8 +12,8 @@ use super::{
     joining::PodRequest,
     pinned::{self, ConnectError, Pinned},
     protocol::{
-        BUNDLE_PATH, BundleResponse, CERTIFICATES_PATH, IN_USE_PARAM, MACHINE_FIELD, MAX_RESPONSE, PODS_PATH,
-        RECORD_FIELD, SHOWN_FIELD, SigningRequest, SigningResponse,
+        BUNDLE_PATH, BundleResponse, CERTIFICATES_PATH, IN_USE_PARAM, MACHINE_FIELD, MAX_RESPONSE,
+        MEMBER_FIELD, PODS_PATH, RECORD_FIELD, SHOWN_FIELD, SigningRequest, SigningResponse,
     },
     with_cause,
 };
@@ -72,6 +72,8 @@ pub struct CertificateRequest {
     pub own: SpiffeId,
     /// The instance.
     pub node: Option<NodeName>,
+    /// Whether that is its name in a mesh.
+    pub is_member: bool,
     /// The lifetime; an authority may grant less.
     pub ttl: Duration,
     /// The key of the machine; `None` for a pod.
@@ -169,6 +171,7 @@ impl CertificateSource {
         let KeyRequest { key, request } = KeyRequest::new(&spec.own).map_err(SourceError::Local)?;
         let mut fields =
             Vec::from_iter(spec.machine.as_ref().map(|key| (MACHINE_FIELD, key.prove(&request))));
+        fields.extend(spec.is_member.then(|| (MEMBER_FIELD, "1".to_owned())));
         let signing_request = |csr, token| {
             let (node, ttl_seconds) = (spec.node.as_ref().map(ToString::to_string), Some(spec.ttl.as_secs()));
             (CERTIFICATES_PATH, serde_json::to_vec(&SigningRequest { csr, node, token, ttl_seconds }))

@@ -78,7 +78,9 @@ pub(super) enum CallError {
     Protocol,
     #[error("rejected by the member: {0}")]
     Refused(String),
-    #[error("the live member at {0} has the name of this node: choose another name (mesh.node)")]
+    #[error(
+        "the live member at {0} has the name of this node: stop one of them, or give this one another name"
+    )]
     NameTaken(SocketAddr),
     #[error("the gossip key was replaced when `{}` was removed", .0.machine.node.escape_debug())]
     KeyReplaced(Box<Removal>),

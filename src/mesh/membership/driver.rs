@@ -70,6 +70,8 @@ const TICK: Duration = Duration::from_millis(250);
 /// some members, up to the second value.
 const REFRESH_TICKS: [u32; 2] = [4, 16];
 const MEMBERS_PER_REFRESH_TICK: usize = 16;
+/// Number of ticks after which a member that announces another name is asked for its certificate, which may have that name by now.
+const NAME_CHECK_TICKS: u32 = 80;
 /// Number of leave messages, and the pause between them.
 const LEAVE_REPEATS: u32 = 4;
 const LEAVE_INTERVAL: Duration = Duration::from_millis(100);
@@ -334,6 +336,7 @@ impl Driver {
         view.only_heard =
             view.failed_checks.iter().copied().filter(|id| self.was_heard_at_its_address(*id)).collect();
         view.revoked = self.revoked.iter().copied().collect();
+        view.drop_succeeded();
         view.hears_nobody = !view.unanswered.is_empty() && self.has_lost_all(clock::now());
         // One member could say that of anybody.
         view.is_shut_out = self.is_refused_as_revoked
@@ -441,6 +444,11 @@ impl Driver {
             self.udp_test.retain(|id| self.machine.state(id).is_some());
             self.packet_sources.retain(|id, _| self.machine.state(*id).is_some_and(MemberState::is_live));
             self.dirty = true;
+        }
+        if self.ticks.is_multiple_of(NAME_CHECK_TICKS) {
+            for id in self.machine.roster.misnamed() {
+                self.checks.requested.send_if_modified(|requested| requested.insert(id));
+            }
         }
         self.tend_twins();
         if self.twins.own.is_copy {

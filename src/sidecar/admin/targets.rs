@@ -14,37 +14,46 @@ pub fn scrape_target(member: &Member) -> Option<ScrapeTarget> {
 
 /// The members that have proved their service and have not left. Those that are expected back stay, so that their `up` is 0: a server
 /// has a list of these, `absent`, and any other sidecar takes the dead ones that are not disposable.
+///
+/// Members of one host that name the same port are all listed: nothing shows which of them has it.
 pub(super) fn scrape_targets(view: &MembershipView, absent: Option<&[ScrapeTarget]>) -> ScrapeTargets {
     let is_expected =
         |one: &Member| absent.is_none() && one.facts.as_ref().is_some_and(|facts| !facts.is_disposable());
-    let is_listed = |one: &Member| {
-        (one.is_identified || view.own == Some(one.id))
-            && (one.state.is_live() || (one.state == MemberState::Dead && is_expected(one)))
-            && !view.is_replaced(one)
-    };
-    let mut members: Vec<_> = view.members.iter().filter(|one| is_listed(one)).collect();
-    // A live member replaces one that had the address before, unless it only claims the address.
-    members.sort_by_key(|member| {
-        let address = member.facts.as_deref().and_then(|facts| metrics_address(member.address, facts));
-        (
-            address.is_some_and(|address| view.is_at(member, address.ip())),
-            member.state.is_live(),
-            member.since,
-        )
-    });
-    let by_address: BTreeMap<_, _> = members
-        .into_iter()
-        .filter_map(|member| {
-            let facts = member.facts.as_deref()?;
-            Some((metrics_address(member.address, facts)?, facts))
-        })
-        .collect_map();
-    let mut listed: Vec<_> = by_address.into_iter().map(|(address, facts)| target(address, facts)).collect();
-    for machine in absent.unwrap_or_default() {
-        if listed.iter().all(|one| one.targets != machine.targets) {
-            listed.push(machine.clone());
+    let mut by_address: BTreeMap<SocketAddr, Vec<(&Member, &Facts)>> = BTreeMap::new();
+    for member in &view.members {
+        let is_listed = (member.is_identified || view.own == Some(member.id))
+            && (member.state.is_live() || (member.state == MemberState::Dead && is_expected(member)))
+            && !view.is_replaced(member);
+        if let Some(facts) = member.facts.as_deref().filter(|_| is_listed)
+            && let Some(address) = metrics_address(member.address, facts)
+        {
+            by_address.entry(address).or_default().push((member, facts));
         }
     }
+    let mut listed = Vec::new();
+    for (address, members) in &by_address {
+        let is_there = |member: &Member| view.is_at(member, address.ip());
+        let gives_way = |one: &Member, other: &Member| {
+            // One that has ended, to the next process at its gossip address.
+            let is_succeeded = one.address == other.address
+                && !one.state.is_live()
+                && (other.state.is_live() || other.since > one.since);
+            // One that only claims the IP address, to one that was met there.
+            if is_there(one) == is_there(other) { is_succeeded } else { is_there(other) }
+        };
+        let kept = members.iter().filter(|(one, _)| !members.iter().any(|(other, _)| gives_way(one, other)));
+        listed.extend(kept.map(|(_, facts)| target(*address, facts)));
+    }
+    let has_ended = |machine: &ScrapeTarget| {
+        let address = machine.targets.first().and_then(|address| address.parse::<SocketAddr>().ok());
+        let members = address.and_then(|address| by_address.get(&address));
+        members.into_iter().flatten().any(|(member, facts)| {
+            let is_successor =
+                facts.tags.get(METRICS_TAG).is_none() && view.is_at(member, member.address.ip());
+            is_successor || machine.labels.get("node").is_some_and(|node| **node == *facts.node)
+        })
+    };
+    listed.extend(absent.unwrap_or_default().iter().filter(|machine| !has_ended(machine)).cloned());
     ScrapeTargets(listed)
 }
 
@@ -131,5 +140,24 @@ mod tests {
         let absent = ["10.0.0.1:8046", "10.0.0.8:7946"]
             .map(|address| scrape_target(&member("absent", address, Dead, zone)).unwrap());
         assert_eq!(json!(scrape_targets(&view, Some(&absent))), json!([expected[0], expected[2], listed]));
+    }
+
+    #[test]
+    fn a_member_that_names_the_port_of_its_neighbour_does_not_displace_it() {
+        let claimant = member("claimant", "10.0.0.1:8046", MemberState::Alive, (METRICS_TAG, "15020"));
+        let claimant = Arc::new(Member { since: Mono::from_nanos(1), ..claimant });
+        let nodes = |members: Vec<Arc<Member>>, absent: &[ScrapeTarget]| {
+            let targets =
+                scrape_targets(&MembershipView { members, ..MembershipView::default() }, Some(absent));
+            targets.0.iter().map(|target| target.labels["node"].clone()).collect::<Vec<_>>()
+        };
+        for tag in [("zone", "a"), (METRICS_TAG, "15020")] {
+            for state in [MemberState::Alive, MemberState::Dead] {
+                let neighbour = Arc::new(member("neighbour", "10.0.0.1:7946", state, tag));
+                let absent = [scrape_target(&neighbour).unwrap()];
+                assert_eq!(nodes(vec![Arc::clone(&claimant)], &absent), ["claimant", "neighbour"]);
+                assert_eq!(nodes(vec![Arc::clone(&claimant), neighbour], &absent), ["claimant", "neighbour"]);
+            }
+        }
     }
 }

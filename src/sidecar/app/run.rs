@@ -112,7 +112,7 @@ impl Drop for FlushOnDrop {
 
 /// `mesh_thread` is the thread for the mesh, if there is one.
 async fn serve(
-    file: LoadedFile,
+    mut file: LoadedFile,
     log: Arc<LogHandle>,
     mesh_thread: Spawner,
     launch: Launch,
@@ -142,6 +142,9 @@ async fn serve(
     };
     // A large configuration must not stay in memory after its replacement.
     drop(bundle);
+    if let Some(identity) = &started.identity {
+        file.take_name(&identity.mesh.material().leaf.info, &process.state);
+    }
     let shared = (first, has_copy);
     let kept = launch.prepare(&process.state, application.as_ref());
     let starting = start(file, shared, log, access_log, (admin_sockets, kept), started, &mut process);

@@ -109,6 +109,8 @@ pub(super) struct CertificateFetcher {
     /// Longest interval between two check-ins.
     max_check_in_interval: Duration,
     machine: Option<MachineKey>,
+    /// `mesh.node`, if the certificate is to have that name.
+    member_name: Option<NodeName>,
     pub(super) trust: Trust,
     /// The list of the servers' services from release 0.4.
     pub(super) server_list: watch::Sender<Option<ServerList>>,
@@ -129,6 +131,8 @@ impl CertificateFetcher {
         process: &mut Process,
     ) -> Result<(Self, Option<Hosted>), NoCertificate> {
         let gossip_port = mesh.as_ref().map(|mesh| mesh.bind);
+        let member_name =
+            mesh.as_ref().filter(|_| config.node.is_none()).and_then(|mesh| mesh.node.parse().ok());
         let own = config.clone();
         let reading = outrigger_rt::spawn_blocking(move || {
             let contacts = mesh.as_ref().map(membership::stored_contacts).unwrap_or_default();
@@ -150,6 +154,7 @@ impl CertificateFetcher {
             // In a mesh, the members pass the record on.
             max_check_in_interval: if gossip_port.is_some() { Duration::MAX } else { STANDALONE_INTERVAL },
             machine,
+            member_name,
             trust,
             server_list: watch::Sender::new(server_list),
             responsive: Vec::new(),
@@ -191,6 +196,16 @@ impl CertificateFetcher {
         read_blocking(move || dir.read()).await
     }
 
+    /// Takes the key of the machine that `material` names, which `outrigger join` may have written since the start.
+    async fn follow_machine(&mut self, material: &Material) {
+        let named = material.leaf.info.machine;
+        if named.is_some() && named != self.machine.as_ref().map(MachineKey::id) && self.local.is_none() {
+            let directory = self.config.dir.clone();
+            let stored = read_blocking(move || MachineKey::read(&directory)).await.ok().flatten();
+            self.machine = stored.filter(|key| Some(key.id()) == named).or(self.machine.take());
+        }
+    }
+
     /// Reads the roots of other trust domains.
     async fn read_federated_roots(&self) -> Result<Vec<(TrustDomain, Vec<u8>)>, String> {
         if self.params.federated.is_empty() {
@@ -222,10 +237,20 @@ impl CertificateFetcher {
 
     /// Requests a certificate, authenticated by that of `mesh` and the key of the machine, or else by a token.
     async fn obtain(&mut self, mesh: Option<&MeshTls>) -> Result<IssuedCertificate, String> {
+        // In a mesh, a sidecar that has joined goes by the name in its certificate.
+        let certified = mesh
+            .filter(|_| self.gossip_port.is_some())
+            .and_then(|mesh| mesh.material().leaf.info.node.clone());
         let request = CertificateRequest {
             domain: self.params.domain.clone(),
             own: self.params.own.clone(),
-            node: self.config.node.clone().or_else(host_name),
+            node: self
+                .member_name
+                .clone()
+                .or(certified)
+                .or_else(|| self.config.node.clone())
+                .or_else(host_name),
+            is_member: self.member_name.is_some(),
             ttl: if self.config.takes_servers_ttl { LONGEST_TTL } else { self.config.leaf_ttl },
             machine: self.machine.clone(),
         };
@@ -436,4 +461,5 @@ enum Failure {
 
 const ENDED: &str = "this was a disposable member, which ends five minutes after its sidecar has stopped; run the line of \
     `outrigger invite` here again";
-const BANNED: &str = "this machine was removed from the mesh, or its certificate was revoked; only a new invitation brings it back";
+const BANNED: &str = "this machine was removed from the mesh or replaced, or its certificate was revoked; only a new \
+    invitation brings it back";

@@ -11,6 +11,7 @@ use super::{
     removal::is_running,
     replica::{BATCH, Replica, with_authority},
     signer::Signer,
+    succession::Succession,
     tasks::Tasks,
     welcome::MeshParts,
 };
@@ -20,7 +21,7 @@ use outrigger_authority::{
 use outrigger_config::KubernetesParams;
 use outrigger_identity::{
     HostedAuthority, MeshTls,
-    ca::{Authority, Candidate, MasterKey, ReplicaNote},
+    ca::{Authority, Candidate, MasterKey, NameClash, NodeName, ReplicaNote},
 };
 use outrigger_membership::Handle;
 use outrigger_process::state::{Process, ProcessState};
@@ -161,17 +162,20 @@ impl AuthorityTask {
         }
     }
 
-    async fn decide(&mut self, candidate: Candidate) -> Decision {
+    async fn decide(&mut self, mut candidate: Candidate) -> Decision {
         // First, so that a failure costs no use of the token.
         let mesh = match candidate.member {
             Some(_) => Some(MeshParts::collect(self.state.running().bundle, self.members.as_ref()).await?),
             None => None,
         };
-        if let Some(refusal) = mesh.as_ref().and_then(|mesh| mesh.name_in_use(&candidate)) {
-            // Only a valid token learns about members.
-            with_authority(&self.authority, move |authority| authority.propose(&candidate, clock::wall()))
-                .await?;
-            return Err(refusal);
+        let insists =
+            candidate.member.as_ref().is_some_and(|member| member.if_name_is_taken != NameClash::Rename);
+        if let Some(members) = self.members.as_ref().filter(|_| insists) {
+            if let Some(replica) = &mut self.replica {
+                replica.sync().await?;
+            }
+            let succession = Succession { authority: &self.authority, members, trust: self.signer.trust() };
+            succession.check(&mut candidate).await?;
         }
         let admitted = match &mut self.replica {
             Some(replica) => replica.admit(&candidate).await?,
@@ -180,6 +184,13 @@ impl AuthorityTask {
                     .await?
             }
         };
+        if let Some(leaf) = admitted.revoked.last() {
+            let node = leaf.node.as_ref().map(NodeName::as_str);
+            tracing::warn!(
+                node,
+                "a new machine has got the name of one that does not run; the earlier one is banned"
+            );
+        }
         let parts = if admitted.is_server { self.parts().await? } else { None };
         let record = self.current_record().await;
         let welcome =

@@ -21,6 +21,7 @@ mod revocation;
 mod server_list;
 mod settled;
 mod signer;
+mod succession;
 mod tasks;
 mod welcome;
 

@@ -2,14 +2,16 @@
 //! and has all members replace the gossip key. Each step can be repeated, so a second run
 //! finishes an interrupted one.
 
+mod namesakes;
+mod scope;
 mod target;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::time::{sleep, timeout};
 
-use self::target::Target;
 pub(crate) use self::target::is_running;
+use self::{scope::Scope, target::Target};
 use super::{
     MaintenanceRequest, RenewHandle,
     replica::{SyncError, with_authority},
@@ -17,7 +19,7 @@ use super::{
 };
 use outrigger_api::sidecar::{KeyringFailure, RemovalReport, RemovalRequest};
 use outrigger_identity::{
-    ca::{Authority, Leaf},
+    ca::{Authority, Leaf, REPLACED, Reason},
     random_bytes,
 };
 use outrigger_membership::{GossipKey, Handle, KeyringError, KeyringReport, RemovedMachine};
@@ -25,7 +27,6 @@ use outrigger_process::state::AbsentMachine;
 use outrigger_rt::clock;
 use outrigger_store::{EmbeddedStore, Store};
 use outrigger_store_core::operator_command::{MembershipError, OperatorCommand};
-use outrigger_trust::core::record::Removal;
 use outrigger_types::{Secret, counted};
 
 /// Why a removal is not finished.
@@ -95,17 +96,7 @@ impl Remover {
             return Err(error);
         }
         let keys = self.lock_out(&target, request.force).await?;
-        let name = target
-            .certificate
-            .as_ref()
-            .map(|leaf| leaf.node.as_ref().map_or(&*target.node, |node| node.as_str()));
-        // Without the machine in its certificates, one that was issued after a restored backup would escape.
-        let has_machine = target.certificate.as_ref().and_then(Leaf::machine).is_some();
-        let which = if has_machine { "all certificates" } else { "all known certificates" };
-        report.steps.push(name.map_or_else(
-            || if target.servers.is_empty() { ONLY_THE_NAME } else { "the machine is banned, with all its certificates" }.to_owned(),
-            |name| format!("{which} of `{name}` are revoked; members that learn of it end its connections within seconds"),
-        ));
+        report.steps.extend(target.spared().into_iter().chain([describe_ban(&target)]));
         report
             .steps
             .push(format!("{} forgot it and replaced the gossip key", counted(keys.done.len(), "member")));
@@ -141,12 +132,7 @@ impl Remover {
             self.renewal.send(MaintenanceRequest::UpdateTrust).await;
             let now = clock::wall().into();
             let members = target.members(&self.members, &leaves);
-            let names = Removal {
-                at: now,
-                service: target.service.clone(),
-                node: target.certified_name(),
-                members: members.iter().map(|member| member.0).collect(),
-            };
+            let names = target.removal(&members, now);
             let ban = Ban {
                 leaves: leaves.clone(),
                 servers: target.servers.clone(),
@@ -176,11 +162,17 @@ impl Remover {
 
     /// Returns all certificates of the machine, once the store has their revocations.
     async fn revoke(&self, target: &Target) -> Result<Vec<Leaf>, RemovalError> {
-        let Some(instance) = target.certificate.clone() else { return Ok(Vec::new()) };
+        if target.certificates.is_empty() {
+            return Ok(Vec::new());
+        }
+        // That of a pod ends its token, and leaves its name open.
+        let is_spared =
+            target.scope == Scope::Earlier && target.certificates.iter().any(|leaf| leaf.machine().is_some());
+        let reason = if is_spared { REPLACED } else { Reason::PrivilegeWithdrawn };
         let revoke = async || {
-            let instance = instance.clone();
+            let instances = target.certificates.clone();
             with_authority(&self.authority, move |authority| {
-                authority.remove_instance(&instance, clock::wall())
+                authority.revoke_instances(&instances, reason, clock::wall())
             })
             .await
         };
@@ -252,6 +244,24 @@ async fn remove_from_store(
         }
         sleep(RETRY_DELAY).await;
     }
+}
+
+fn describe_ban(target: &Target) -> String {
+    let Some(leaf) = target.certificates.last() else {
+        return if target.servers.is_empty() {
+            ONLY_THE_NAME
+        } else {
+            "the machine is banned, with all its certificates"
+        }
+        .to_owned();
+    };
+    // Without the machine in its certificates, one that was issued after a restored backup would escape.
+    let which = if leaf.machine().is_some() { "all certificates" } else { "all known certificates" };
+    let earlier = if target.scope == Scope::Earlier { "the earlier " } else { "" };
+    let name = leaf.node.as_ref().map_or(&*target.node, |node| node.as_str());
+    format!(
+        "{which} of {earlier}`{name}` are revoked; members that learn of it end its connections within seconds"
+    )
 }
 
 fn new_key() -> Result<GossipKey, RemovalError> {

@@ -7,10 +7,8 @@ use outrigger_authority::{
     joining::{AuthorityParts, Explanation, Role, Settings, Welcome},
 };
 use outrigger_config::{Config, common_settings};
-use outrigger_identity::ca::{Candidate, NameClash, Signed};
-use outrigger_membership::{
-    GossipKey, GossipKeyId, Handle, Member, MemberState, MembershipView, stored_keys,
-};
+use outrigger_identity::ca::Signed;
+use outrigger_membership::{GossipKey, GossipKeyId, Handle, MemberState, MembershipView, stored_keys};
 use outrigger_store::{Backend, EmbeddedStore};
 use outrigger_types::error_chain;
 
@@ -49,20 +47,6 @@ impl MeshParts {
             return Err(NotAdmitted::Later("the server is starting".to_owned()));
         }
         Ok(Self { config, view, keys })
-    }
-
-    /// The refusal for a candidate that needs a free name, and asks for that of a live member.
-    pub(super) fn name_in_use(&self, candidate: &Candidate) -> Option<NotAdmitted> {
-        candidate.member.as_ref().filter(|member| member.if_name_is_taken == NameClash::Refuse)?;
-        let name = candidate.node.as_ref()?.to_string();
-        let has_name =
-            |member: &&Arc<Member>| member.facts.as_ref().is_some_and(|facts| *facts.node == *name);
-        let owner =
-            self.view.members.iter().filter(|member| member.state == MemberState::Alive).find(has_name)?;
-        Some(NotAdmitted::Unsupported(Explanation {
-            error: format!("the live member at {} has the name `{name}`", owner.address),
-            hint: "choose another --node, or leave it out; the token is still good".to_owned(),
-        }))
     }
 
     /// With `authority`, the new member becomes a server. `store` is that of a replicated authority.

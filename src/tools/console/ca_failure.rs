@@ -88,7 +88,7 @@ fn classify(error: &CaError) -> (u8, Option<&'static str>) {
             (exit::FAILED, "use the version that wrote the directory, or a later one")
         }
         CaError::RootExpired { .. } => (exit::FAILED, "create a new root with `outrigger ca rotate`"),
-        CaError::Token(_) | CaError::Renewal(_) => return (exit::DENIED, None),
+        CaError::Token(_) | CaError::Renewal(_) | CaError::NameTaken { .. } => return (exit::DENIED, None),
         CaError::Exists(_) | CaError::NotEmpty(_) | CaError::Busy(_) => return (exit::CONFLICT, None),
         CaError::Lifetime { .. } => return (exit::USAGE, None),
         CaError::File { .. }

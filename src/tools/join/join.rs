@@ -30,7 +30,7 @@ use outrigger_identity::{
     ca::{Authority, Fingerprint, KeyRequest, MasterKey, NameClash, PrivateKeyPem, make_directory},
     parse_certificates,
 };
-use outrigger_membership::{GossipKey, store_keys};
+use outrigger_membership::{GossipKey, core::names::Certified, store_keys};
 use outrigger_rt::{clock, files::Existing};
 use outrigger_trust::{Roots, Signed, Trust, core::versions::Version as _};
 use outrigger_types::error_chain;
@@ -80,7 +80,8 @@ pub fn join(args: &JoinArgs) -> Result<(), Failure> {
             return Err(in_the_way(&file, &layout));
         }
         print_text(&format!(
-            "joined again with a new certificate; {} is unchanged\nrestart the sidecar\n",
+            "joined again with a new certificate; {} is unchanged\n\
+             start the sidecar; one that runs takes the certificate by itself\n",
             file.display()
         ));
         return Ok(());
@@ -132,9 +133,7 @@ pub(super) fn install(
     origin: Origin,
 ) -> Result<Settings, Failure> {
     let Answer { welcome, identity, keys, machine_key } = answer;
-    let chain = parse_certificates(&identity.chain).unwrap_or_default();
-    let certificate = chain.first().and_then(|own| CertificateInfo::read(own).ok());
-    if !machine.is_starting && certificate.is_some_and(|own| own.disposable.is_some()) {
+    if !machine.is_starting && certificate_of(&identity).is_some_and(|own| own.disposable.is_some()) {
         note("this member is disposable: it ends unless its sidecar starts within ten minutes");
     }
     let Welcome { settings, authority, server_services, trust, .. } = welcome;
@@ -163,7 +162,7 @@ pub(super) fn install(
 /// whether it was one.
 fn rejoin_if_needed(args: &JoinArgs, config: &Config) -> Result<bool, Failure> {
     let (Some(params), Some(mesh)) = (&config.identity, &config.mesh) else { return Ok(false) };
-    let IdentitySource::Builtin(Builtin { dir, authority: None, .. }) = &params.source else {
+    let IdentitySource::Builtin(builtin @ Builtin { dir, authority: None, .. }) = &params.source else {
         return Ok(false);
     };
     let (marker, path, dir) = (dir.with_extension("attempt"), dir, CertificateDir::new(dir));
@@ -177,14 +176,12 @@ fn rejoin_if_needed(args: &JoinArgs, config: &Config) -> Result<bool, Failure> {
     let attempt = secrets::read(&marker, MAX_ATTEMPT).or_else(|_| new_secret())?.trim().to_owned();
     write_line(&marker, &attempt, Existing::Replace)?;
     let service = params.own.service().map(str::to_owned);
+    let certified = stored.as_ref().and_then(certificate_of).as_ref().and_then(Certified::of);
+    let node =
+        certified.filter(|_| !builtin.follows_mesh_node()).map_or(mesh.node.clone(), |given| given.node);
     let former = MachineKey::read(path).ok().flatten();
-    let applicant = Applicant {
-        node: mesh.node.to_string(),
-        if_name_is_taken: NameClash::Keep,
-        service,
-        attempt,
-        former,
-    };
+    let applicant =
+        Applicant { node: node.to_string(), if_name_is_taken: NameClash::Keep, service, attempt, former };
     let Answer { welcome, identity, keys, machine_key } = args.apply(applicant, &mut false)?;
     let operator_key = config.admin.access.operator.map(|key| key.to_string());
     // Either may have been replaced while this machine was off.
@@ -234,6 +231,10 @@ pub(super) fn rejoin_or_return(mut args: JoinArgs, config: &Config) -> Result<()
     Ok(())
 }
 
+fn certificate_of(files: &PemFiles) -> Option<CertificateInfo> {
+    CertificateInfo::read(parse_certificates(&files.chain).ok()?.first()?).ok()
+}
+
 /// The first seed that is an address.
 pub(super) fn first_seed(settings: &Settings) -> Option<SocketAddr> {
     settings.seeds.iter().find_map(|seed| seed.parse().ok())
@@ -280,9 +281,10 @@ impl JoinArgs {
             Ticket::Platform(token, pin) => return self.apply_as_task(applicant, token, pin),
         };
         let KeyRequest { key, request: csr } = KeyRequest::naming(None)?;
-        let Applicant { node, if_name_is_taken, service, attempt, .. } = applicant;
+        let Applicant { node, if_name_is_taken, service, attempt, former } = applicant;
         let machine_key = MachineKey::from_secret(&attempt);
-        let machine = Some(machine_key.prove(&csr));
+        let (machine, former_proof) =
+            (Some(machine_key.prove(&csr)), former.as_ref().map(|key| key.prove(&csr)));
         // The server must not learn the secret of the key.
         let attempt = Fingerprint::of(attempt.as_bytes()).to_string();
         let request = JoinRequest {
@@ -293,6 +295,7 @@ impl JoinArgs {
             service,
             attempt,
             machine,
+            former: former_proof,
             time: 0,
         };
         let patience = self.timeout.unwrap_or(PATIENCE);
@@ -304,7 +307,10 @@ impl JoinArgs {
             may_be_counted,
         };
         let welcome = contact.run(&Waiting::new(&self.machine))?;
-        Ok(Answer { machine_key: Some(machine_key), ..Answer::new(welcome, &key)? })
+        let answer = Answer::new(welcome, &key)?;
+        let named = certificate_of(&answer.identity).and_then(|certificate| certificate.machine);
+        let kept = former.filter(|former| Some(former.id()) == named);
+        Ok(Answer { machine_key: kept.or(Some(machine_key)), ..answer })
     }
 
     /// A task has its name from its key, so it keeps that when it joins again.

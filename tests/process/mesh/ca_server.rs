@@ -156,6 +156,7 @@ fn cert_request(service: &str) -> CertificateRequest {
         domain: TrustDomain::default(),
         own: identity(service),
         node: Some("x".parse().unwrap()),
+        is_member: false,
         ttl: Duration::from_secs(3600),
     }
 }

@@ -114,22 +114,35 @@ async fn a_member_of_another_service_cannot_take_the_id_of_one_that_runs() {
 
 #[tokio::test]
 #[ignore = "full level: starts four sidecars for a variant of the first test"]
-async fn a_copy_with_another_id_and_name_is_known_by_its_certificate() {
+async fn a_copy_with_another_id_and_name_is_turned_away_by_the_name_in_its_certificate() {
     let (app, other) = (App::with_body("original").await, App::with_body("copy").await);
-    let [server, shop, _web] = mesh(&app).await;
+    let [server, shop, web] = mesh(&app).await;
     let mut copy = copy_with_application(&shop, &app, &other);
     copy.edit(|text| text.replace("shop-1", "shop-9"));
     std::fs::remove_file(copy.path("mesh/node")).expect("remove its ID");
     copy.launch().await;
-    for (machine, other) in [(&shop, "shop-9"), (&copy, "shop-1")] {
+    eventually("the copy is turned away", async || copy.condition("mesh-not-joined").await).await;
+    server.until_members(&["s1", "shop-1", "web-1"]).await;
+    assert_eq!(web.call("shop").await.text(), "original");
+    assert_eq!(server.run(&["members", "remove", "shop-9"]).await.code, 5);
+}
+
+#[tokio::test]
+#[ignore = "full level: starts four sidecars for a variant of the first test"]
+async fn a_copy_that_announces_another_name_is_known_by_its_certificate() {
+    let (app, other) = (App::with_body("original").await, App::with_body("copy").await);
+    let [server, shop, _web] = mesh(&app).await;
+    let mut copy = copy_with_application(&shop, &app, &other);
+    copy.edit(|text| text.replace("    node: \"shop-1\"\n", "").replace("shop-1", "shop-9"));
+    std::fs::remove_file(copy.path("mesh/node")).expect("remove its ID");
+    copy.launch().await;
+    for machine in [&shop, &copy] {
         let text = eventually("it names the other", async || machine.condition("member-copied").await).await;
-        assert!(text.starts_with(other), "{text}");
+        assert!(text.starts_with("shop-1"), "{text}");
         assert_eq!(machine.json("/v1/status").await["answers"]["shared"], "yes");
     }
     assert_eq!(server.condition("member-copied").await, None);
-    server.until_members(&["s1", "shop-1", "shop-9", "web-1"]).await;
-    let removal = server.run(&["members", "remove", "shop-9"]).await;
-    assert!(removal.code == 7 && removal.text.contains("`shop-1` is removed as well"), "{removal:?}");
+    server.until_members(&["s1", "shop-1", "shop-1", "web-1"]).await;
     copy.stop("TERM").await;
     eventually("the warning ends", async || shop.condition("member-copied").await.is_none().then_some(()))
         .await;

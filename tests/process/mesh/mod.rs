@@ -14,6 +14,7 @@ mod foreign_entries;
 mod identities;
 mod last_server;
 mod member_copies;
+mod member_names;
 mod member_removal;
 mod mesh_rate_limits;
 mod namespaces;

@@ -40,6 +40,10 @@ pub struct NewMember {
     pub service: Option<String>,
     /// What happens if another instance has the name that it asks for.
     pub if_name_is_taken: NameClash,
+    /// The machine that it has been so far, whose key has signed the request, too. It stays that one if it still has its name.
+    pub former: Option<MachineId>,
+    /// The machines with its name that are known not to run. Any other one keeps the name.
+    pub replaces: Vec<MachineId>,
 }
 
 /// What a new member wants if its name is in use.
@@ -48,9 +52,9 @@ pub struct NewMember {
 pub enum NameClash {
     /// A name like it.
     Rename,
-    /// An error. The authority does not know which members are alive, so its host checks this.
+    /// The name, unless the other one runs. The authority does not know which members do, so its host checks this.
     Refuse,
-    /// The name: the other is this member before a restart.
+    /// The name, once the other one has ended: it is this member before a restart.
     Keep,
 }
 
@@ -61,6 +65,8 @@ pub struct Admitted {
     pub signed: Signed,
     /// Whether it was invited as a server.
     pub is_server: bool,
+    /// The certificates of the machine that had its name, which are now revoked.
+    pub revoked: Vec<Leaf>,
 }
 
 impl Authority {
@@ -114,17 +120,25 @@ impl Authority {
         let mut state = self.state()?;
         let admitted = self.decide(&mut state, candidate, now.into())?;
         let token = authenticate(&mut state.tokens, &candidate.token).map_err(CaError::Token)?;
-        let records = vec![self.token_record(token)?, self.leaf_record(&admitted.signed.leaf)?];
+        let leaves =
+            admitted.revoked.iter().chain([&admitted.signed.leaf]).map(|leaf| self.leaf_record(leaf));
+        let records = std::iter::once(self.token_record(token)).chain(leaves).collect::<Result<_, _>>()?;
         Ok((admitted, records))
     }
 
     fn decide(&self, state: &mut CaState, candidate: &Candidate, now: Stamp) -> Result<Admitted, CaError> {
         let oldest_pin = state.oldest_pin();
-        let token = authenticate(&mut state.tokens, &candidate.token).map_err(CaError::Token)?;
         let member = candidate.member.as_ref();
+        let former = member.and_then(|member| member.former).zip(candidate.node.as_ref());
+        let former = former.filter(|(former, node)| self.keeps_name(state, *former, node, now));
+        let machine = former.map(|(former, _)| former).or(candidate.machine);
+        let token = authenticate(&mut state.tokens, &candidate.token).map_err(CaError::Token)?;
         let claim =
             member.map(|member| Fingerprint::of(format!("{} {}", token.id, member.attempt).as_bytes()));
-        let claim = token.kind().claim(candidate.machine, claim);
+        let claim = match token.invitation {
+            Some(_) => token.kind().claim(machine, claim),
+            None => machine.map(|machine| machine.in_claim(None)),
+        };
         let earlier: Vec<&Leaf> =
             state.leaves.iter().filter(|leaf| member.is_some() && leaf.claim == claim).collect();
         // Once the first certificate is revoked, renewed or has expired, the attempt is over.
@@ -164,13 +178,40 @@ impl Authority {
         }
         let key = csr::public_key(&candidate.request, Some(&identity)).map_err(CaError::Request)?;
         let spec = CertificateSpec { identity, node, ttl: candidate.ttl };
+        let rivals = match &spec.node {
+            Some(node) if invitation.is_some() => self.rivals(state, machine, node, now),
+            // Sidecars with tokens may share the name of their host.
+            _ => Vec::new(),
+        };
+        check_rivals(&rivals, candidate, &spec)?;
         let (leaf, certificate) = self.make_first_leaf(state, &key, &spec, claim, now)?;
+        let revoked = if member.is_some() { state.replace(&rivals, now) } else { Vec::new() };
         state.leaves.push(leaf.clone());
         Ok(Admitted {
             signed: Signed { leaf, certificate, bundle: state.bundle(), crl: state.crl.pem.clone() },
             is_server: member.is_some() && invitation.is_some_and(|invitation| invitation.is_server),
+            revoked,
         })
     }
+}
+
+/// Refuses `candidate` unless each of `rivals`, which have the name in `spec`, gives way to it.
+fn check_rivals(rivals: &[Leaf], candidate: &Candidate, spec: &CertificateSpec) -> Result<(), CaError> {
+    let gives_way = |rival: &Leaf| match (&candidate.member, rival.machine()) {
+        // An invitation must not end the machines of other services.
+        _ if rival.identity != spec.identity => false,
+        // A member that was here before has lost its name for good.
+        (Some(member), Some(machine)) => member.former.is_none() && member.replaces.contains(&machine),
+        (Some(_), None) => false,
+        // One invitation in `token_file` may serve all sidecars of a host.
+        (None, _) => !rival.is_invited() || rival.invitation() == Some(candidate.token.id()),
+    };
+    rivals.iter().find(|rival| !gives_way(rival)).map_or(Ok(()), |rival| {
+        Err(CaError::NameTaken {
+            node: rival.node.as_ref().map(ToString::to_string).unwrap_or_default(),
+            service: rival.identity.service().unwrap_or_default().to_owned(),
+        })
+    })
 }
 
 /// Returns the first of `wanted`, `wanted-2`, … that no recorded certificate has. Machines from one image often share

@@ -24,6 +24,8 @@ pub struct Decisions {
     pub certificates: Vec<(Serial, Stamp, Revocation)>,
     /// Machines whose latest certificate is revoked.
     pub machines: Vec<(MachineId, Revocation)>,
+    /// Those of them whose names have gone to other machines.
+    pub replaced: HashSet<MachineId>,
     /// Revoked tokens, and when they expire.
     pub tokens: Vec<(TokenId, Stamp)>,
     /// Tokens that are used up, and when they expire.
@@ -52,6 +54,7 @@ impl Authority {
                 .filter_map(|leaf| Some((leaf.serial, leaf.not_after, leaf.revoked?)))
                 .collect(),
             machines: machines.collect(),
+            replaced: state.replaced(),
             tokens: tokens.map(|token| (token.id, token.expires_at)).collect(),
             used_tokens: used.map(|token| (token.id, token.expires_at)).collect(),
         })

@@ -130,6 +130,14 @@ pub enum CaError {
     /// The new root cannot sign yet, because the bearers of these tokens know only the old one.
     #[error("this step would end {}, made before the new root", counted(.0.len(), "usable join token"))]
     TokensOfOldRoot(Vec<Token>),
+    /// Another machine keeps the name that a candidate asks for.
+    #[error("the name `{node}` belongs to another machine, of the service `{service}`")]
+    NameTaken {
+        /// The name.
+        node: String,
+        /// The service of that machine.
+        service: String,
+    },
     /// The certificate cannot be renewed.
     #[error("certificate renewal rejected")]
     Renewal(#[source] RenewalError),
@@ -209,6 +217,9 @@ pub enum RenewalError {
     /// The client was a disposable member, and is not the process that was.
     #[error("its disposable member has ended")]
     Ended,
+    /// Another machine has got its name.
+    #[error("its name has gone to another machine")]
+    Succeeded,
     /// The client renews too often.
     #[error("its instance has too many unexpired certificates")]
     TooMany,

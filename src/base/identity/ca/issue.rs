@@ -70,6 +70,8 @@ pub struct Presented {
     pub(super) machine: Option<MachineId>,
     pub(super) disposable: Option<Disposable>,
     node: Option<NodeName>,
+    /// The name that its holder has in the mesh, if it wants that in the next one.
+    pub(super) wanted: Option<NodeName>,
     not_before: Stamp,
     not_after: Stamp,
 }
@@ -83,9 +85,16 @@ impl Presented {
             machine: info.machine,
             disposable: info.disposable,
             node: info.node.clone(),
+            wanted: None,
             not_before: info.not_before.into(),
             not_after: info.not_after.into(),
         })
+    }
+
+    /// The same for a holder that has the name `wanted` in the mesh.
+    #[must_use]
+    pub fn asking_for(self, wanted: Option<NodeName>) -> Self {
+        Self { wanted, ..self }
     }
 
     /// What the certificate itself says, for an authority that has no record of it. The roots are unknown.

@@ -23,6 +23,7 @@ mod rotate;
 mod seal;
 mod state;
 mod status;
+mod succession;
 mod token;
 
 pub use super::{
@@ -48,6 +49,7 @@ pub use rotate::{Force, Rotation, RotationStep};
 pub use seal::MasterKey;
 pub use state::{Invitation, Leaf, Phase, Reason, ReasonError, Revocation, Token};
 pub use status::{CaStatus, Published, RootStatus, Version};
+pub use succession::REPLACED;
 pub use token::JoinToken;
 
 pub(crate) use files::{file_error, names as names_in, write};

@@ -122,7 +122,8 @@ impl Authority {
                 return Err(CaError::Renewal(RenewalError::TooMany));
             }
             // A renewal under another instance's name would hide that this instance still needs the old root.
-            let spec = CertificateSpec { identity: earlier.identity, node: earlier.node, ttl };
+            let node = self.renewed_name(state, &earlier, presented.wanted.as_ref(), now);
+            let spec = CertificateSpec { identity: earlier.identity, node, ttl };
             let (leaf, certificate) = self.make_leaf(state, &key, &spec, Subject::of(claim), now)?;
             let renews = (claim.is_some() || self.replica_note().is_some()).then_some(presented.serial);
             // Not seen in use yet: the response may be lost.
@@ -171,6 +172,12 @@ fn predecessor(
         }
     }
     case.judge(terms.renew_after_expiry)?;
+    if state.has_succeeded(
+        latest.filter(|leaf| leaf.issued_at >= shown.issued_at).unwrap_or(recorded.unwrap_or(&shown)),
+        now,
+    ) {
+        return Err(RenewalError::Succeeded);
+    }
     Ok(earlier.clone())
 }
 

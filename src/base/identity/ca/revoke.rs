@@ -28,8 +28,8 @@ impl Authority {
     }
 
     /// Revokes a certificate and the earlier ones of the same instance, which may still have connections that were
-    /// opened with them. Earlier certificates can only be found if the certificate has a node name. Returns the leaf
-    /// and the number of earlier certificates that were revoked.
+    /// opened with them. Earlier certificates can only be found if the certificate has a machine or a node name. Those
+    /// of another machine with that name stay valid. Returns the leaf and the number of earlier certificates that were revoked.
     ///
     /// # Errors
     /// As [`Authority::revoke`].
@@ -47,7 +47,12 @@ impl Authority {
             let Some(leaf) = rest.first_mut() else { return Err(CaError::UnknownSerial(serial)) };
             let revocation = Revocation { at: now, reason };
             leaf.revoked.get_or_insert(revocation);
-            let same = |other: &&mut Leaf| leaf.node.is_some() && other.instance() == leaf.instance();
+            let same = |other: &&mut Leaf| {
+                // Its machine may have had no key then.
+                let has_name =
+                    other.bearer().is_none() && leaf.node.is_some() && other.instance() == leaf.instance();
+                has_name || other.is_of_same_instance(leaf)
+            };
             let mut count = 0;
             for other in earlier.iter_mut().filter(same).filter(|other| other.is_live(now)) {
                 other.revoked = Some(revocation);
@@ -66,16 +71,24 @@ impl Authority {
         Ok(self.state()?.leaves)
     }
 
-    /// Revokes all certificates of an instance for good: no token from before can give it another one under this name.
-    /// Returns them.
+    /// Revokes all certificates of `instances`, and returns them. After [`Reason::PrivilegeWithdrawn`], no token from before
+    /// gives a certificate under their names.
     ///
     /// # Errors
     /// As [`Authority::open`].
-    pub fn remove_instance(&self, instance: &Leaf, now: SystemTime) -> Result<Vec<Leaf>, CaError> {
+    pub fn revoke_instances(
+        &self,
+        instances: &[Leaf],
+        reason: Reason,
+        now: SystemTime,
+    ) -> Result<Vec<Leaf>, CaError> {
         let now = Stamp::from(now);
         let (removed, _) = self.update(now, |state| {
-            let revocation = Revocation { at: now, reason: Reason::PrivilegeWithdrawn };
-            let own = state.leaves.iter_mut().filter(|leaf| leaf.is_of_same_instance(instance));
+            let revocation = Revocation { at: now, reason };
+            let own = state
+                .leaves
+                .iter_mut()
+                .filter(|leaf| instances.iter().any(|one| one.is_of_same_instance(leaf)));
             Ok(own
                 .map(|leaf| Leaf { revoked: Some(*leaf.revoked.get_or_insert(revocation)), ..leaf.clone() })
                 .collect())

@@ -104,9 +104,11 @@ impl Leaf {
         self.claim?.machine()
     }
 
-    /// Whether both are the same certificate, or belong to the same named instance.
+    /// Whether both are the same certificate, or belong to the same machine or pod. Others go by their names.
     pub fn is_of_same_instance(&self, other: &Self) -> bool {
-        self.serial == other.serial || (self.node.is_some() && self.instance() == other.instance())
+        let has_names = || self.node.is_some() && self.instance() == other.instance();
+        self.serial == other.serial
+            || (self.bearer() == other.bearer() && (self.bearer().is_some() || has_names()))
     }
 
     /// When its instance was removed from the mesh, if it was.
@@ -271,7 +273,11 @@ impl CaState {
         let is_trusted = |leaf: &Leaf| self.roots.iter().any(|root| root.generation == leaf.root);
         let live = || self.leaves.iter().filter(|leaf| leaf.is_live(now) && is_trusted(leaf));
         let migrated = live().filter(|leaf| is_new(leaf) && !leaf.unconfirmed);
-        let migrated: HashSet<_> = migrated.map(Leaf::instance).collect();
+        let migrated: Vec<&Leaf> = migrated.collect();
+        // A renewal may have given a machine its name in the mesh.
+        let machines: HashSet<_> = migrated.iter().filter_map(|leaf| leaf.machine()).collect();
+        let is_old = |leaf: &Leaf| is_old(leaf) && leaf.machine().is_none_or(|id| !machines.contains(&id));
+        let migrated: HashSet<_> = migrated.into_iter().map(Leaf::instance).collect();
         let behind = live().filter(|leaf| is_old(leaf) && !migrated.contains(&leaf.instance()));
         behind.cloned().collect()
     }

@@ -3,6 +3,7 @@
 mod copies;
 mod disposable;
 mod machines;
+mod names;
 mod pins;
 mod replicas;
 mod tasks;

@@ -59,11 +59,16 @@ impl CaRejection {
     fn from_error(error: &CaError) -> Self {
         let (status, result) = match error {
             CaError::Token(_) => (StatusCode::FORBIDDEN, CaResult::Token),
+            CaError::NameTaken { .. } => (StatusCode::FORBIDDEN, CaResult::Token),
             CaError::Renewal(_) => (StatusCode::FORBIDDEN, CaResult::Certificate),
             CaError::Request(_) => (StatusCode::FORBIDDEN, CaResult::Csr),
             _ => (StatusCode::SERVICE_UNAVAILABLE, CaResult::Failed),
         };
-        let hint = if let CaError::Token(error) = error { join::hint(*error) } else { "" };
+        let hint = match error {
+            CaError::Token(error) => join::hint(*error),
+            CaError::NameTaken { .. } => join::NAME_HINT,
+            _ => "",
+        };
         Self { hint: hint.to_owned(), ..Self::new(status, result, with_cause(error)) }
     }
 }
@@ -186,7 +191,7 @@ async fn handle_certificate(
         if machine.is_some() {
             *kind = CaRequest::Renew;
         }
-        let shown = renewal::authorize(shared, caller, &fields, machine)?;
+        let shown = renewal::authorize(shared, caller, &fields, machine, node)?;
         // A replica without the store may not know of a revocation. The ban of a machine also ends what it signs
         // meanwhile; for another client, the other replicas get their chance first.
         let needs_store = machine.is_none() && caller.is_none_or(|caller| !is_overdue(caller, clock::wall()));

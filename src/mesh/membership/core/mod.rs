@@ -9,6 +9,7 @@ pub mod lifeguard;
 pub mod machine;
 mod member_id;
 pub mod message;
+pub mod names;
 pub mod needs;
 pub mod packet;
 mod proof;

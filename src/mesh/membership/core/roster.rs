@@ -13,6 +13,7 @@ use rustc_hash::FxHashMap;
 use super::{
     calls_tag::{may_call, without_calls},
     fact::Facts,
+    names::{self, Certified, Title},
     needs::Needs,
     packet::{FactRecord, MAX_MEMBERS},
     proof::Proof,
@@ -69,6 +70,8 @@ pub struct Roster {
     /// Since when the facts of each member have had their node name.
     named_at: FxHashMap<MemberId, Mono>,
     proofs: FxHashMap<MemberId, Proof>,
+    /// The names in the certificates that members have presented, and in that of this node.
+    certified: FxHashMap<MemberId, Certified>,
     /// Includes all members that are suspected, doubted or unconfirmed, so that looking for those costs nothing in a quiet mesh.
     unsettled: BTreeSet<MemberId>,
     penalties: BTreeMap<MemberId, Penalty>,
@@ -235,6 +238,7 @@ impl Roster {
             self.shared_facts.remove(&id);
             self.named_at.remove(&id);
             self.proofs.remove(&id);
+            self.certified.remove(&id);
             self.penalties.remove(&id);
             self.retracted.remove(&id);
             self.unsettled.remove(&id);
@@ -396,14 +400,44 @@ impl Roster {
         self.statuses.values().filter(|status| status.state == MemberState::Dead).map(|status| status.address)
     }
 
-    /// Returns another live member with this name, except for `except`.
-    pub fn find_by_name(&self, node: &str, except: MemberId) -> Option<(MemberId, SocketAddr)> {
+    /// Records the name in the certificate for `service` that `id` has just presented.
+    pub fn certify(&mut self, id: MemberId, service: Option<&str>, certified: Option<Certified>) {
+        // Another service can copy the ID.
+        if id == self.own || self.proofs.get(&id).is_some_and(|proof| service == Some(&*proof.facts.service))
+        {
+            self.certified.remove(&id);
+            self.certified.extend(certified.map(|certified| (id, certified)));
+        }
+    }
+
+    /// The live members that announce another name than their certificates had.
+    pub fn misnamed(&self) -> impl Iterator<Item = MemberId> {
+        let differs = |(id, given): &(&MemberId, &Certified)| {
+            self.records.get(*id).is_some_and(|record| record.facts.node != given.node)
+                && self.statuses.get(*id).is_some_and(|status| status.state.is_live())
+        };
+        self.certified.iter().filter(differs).map(|(id, _)| *id)
+    }
+
+    /// The live members that announce this name with at least this `title`, except for `except`.
+    pub fn namesakes(
+        &self,
+        node: &str,
+        title: Title,
+        except: MemberId,
+    ) -> impl Iterator<Item = (MemberId, SocketAddr)> {
         self.records
             .iter()
-            .filter(|(id, record)| **id != except && &*record.facts.node == node)
+            .filter(move |(id, record)| **id != except && &*record.facts.node == node)
+            .filter(move |(id, record)| Title::of(&record.facts, self.certified.get(id)) >= title)
             .filter_map(|(id, _)| Some((*id, self.statuses.get(id)?)))
-            .find(|(_, status)| status.state == MemberState::Alive)
+            .filter(|(_, status)| status.state == MemberState::Alive)
             .map(|(id, status)| (id, status.address))
+    }
+
+    /// Returns another live member with this name, except for `except`.
+    pub fn find_by_name(&self, node: &str, except: MemberId) -> Option<(MemberId, SocketAddr)> {
+        self.namesakes(node, Title::Lapsed, except).next()
     }
 
     /// Whether the member `id` has had the name `node` for at least as long as `rival` has had its name.
@@ -504,6 +538,7 @@ impl Roster {
         };
         members.push(member(self.own, own, Some(Arc::new(without_calls(&record.facts))), own_routable));
         members.sort_unstable_by_key(|member| member.id);
+        names::correct(&mut members, self.own, |id| self.certified.get(&id));
         let unlocated = self.proofs.iter().filter(|(_, proof)| self.needs_proof && !proof.is_located);
         let mut unlocated: Vec<MemberId> = unlocated.map(|(id, _)| *id).collect();
         unlocated.sort_unstable();

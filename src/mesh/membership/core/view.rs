@@ -173,7 +173,7 @@ pub struct MembershipView {
     pub is_shut_out: bool,
     /// Addresses of other processes that were started with a copy of this node's data directory.
     pub copies: Vec<SocketAddr>,
-    /// Other live members that have presented the certificate that this node had at that time.
+    /// Other live members that have presented the certificate that this node had at that time, or one of its machine.
     pub same_certificate: Vec<MemberId>,
     /// If this process is such a copy, the address of the original. It then takes no part in the mesh.
     pub original: Option<SocketAddr>,

@@ -21,7 +21,7 @@ use super::{
 use crate::{
     MemberId, Needs,
     connection::{CallError, MemberConnector, MemberInfo, SESSION_TIMEOUT, SyncRequest},
-    core::tuning::Tuning,
+    core::{names::Certified, tuning::Tuning},
     event_log,
 };
 use outrigger_identity::TlsRefusal;
@@ -68,10 +68,12 @@ impl IdentityChecks {
 impl Driver {
     /// Follows the members of `needs`, or all.
     pub(super) fn follow(&mut self, mut needs: Option<Needs>) {
+        let certified =
+            self.connector.mesh.as_ref().and_then(|mesh| Certified::of(&mesh.material().leaf.info));
+        self.machine.roster.certify(self.twins.own.id, None, certified.clone());
         let own = &self.machine.own_record().facts;
         // With the certificate of another node, this may be a copy of it. The two only notice that when they meet.
-        let holder = self.connector.mesh.as_ref().and_then(|mesh| mesh.material().leaf.info.node.clone());
-        if let Some(needs) = needs.as_mut().filter(|_| holder.is_some_and(|node| *node.as_str() != *own.node))
+        if let Some(needs) = needs.as_mut().filter(|_| certified.is_some_and(|given| given.node != own.node))
         {
             needs.partners.insert(Arc::clone(&own.service));
         }

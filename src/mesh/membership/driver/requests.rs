@@ -19,6 +19,7 @@ use crate::{
     },
     core::{
         encryption::{DropReason, Keyring},
+        names::{Certified, Title},
         packet::MAX_MEMBERS,
     },
     queries::Handover,
@@ -83,7 +84,7 @@ impl Driver {
             _ => None,
         };
         let response = match self.refuse_removed(certificate.as_deref()) {
-            Ok(()) => self.handle_request(request, service, ip),
+            Ok(()) => self.handle_request(request, service, certificate.as_deref(), ip),
             Err(reason) => Err(Box::new(SyncReply::Refused(reason))),
         };
         if let (Ok(_), Some(sender)) = (&response, sender) {
@@ -104,6 +105,7 @@ impl Driver {
         &mut self,
         request: SyncRequest,
         proved: Option<Arc<str>>,
+        certificate: Option<&CertificateInfo>,
         ip: IpAddr,
     ) -> Result<SyncReply, Box<SyncReply>> {
         let service = proved.as_deref();
@@ -113,16 +115,18 @@ impl Driver {
             Box::new(SyncReply::Refused(error.to_string()))
         };
         match request {
-            SyncRequest::Hello(info) | SyncRequest::Notice(info, _) => self.admit_member(info, service)?,
+            SyncRequest::Hello(info) | SyncRequest::Notice(info, _) => {
+                self.admit_member(info, service, certificate)?
+            }
             SyncRequest::Compare { card: info, digest, .. } => {
-                self.admit_member(info, service)?;
+                self.admit_member(info, service, certificate)?;
                 let is_same = digest == self.machine.digest();
                 let info = self.machine.own_info();
                 return Ok(if is_same { SyncReply::Same(info) } else { SyncReply::Different(info) });
             }
             SyncRequest::Everything(info, remote) => {
                 let (local, id) = (self.machine.local_state(), info.seen.id);
-                self.admit_member(info, service)?;
+                self.admit_member(info, service, certificate)?;
                 if !remote.is_within_limits() {
                     return Ok(SyncReply::Refused("too many members".to_owned()));
                 }
@@ -160,7 +164,12 @@ impl Driver {
         Ok(SyncReply::Hello(self.machine.own_info()))
     }
 
-    fn admit_member(&mut self, info: MemberInfo, service: Option<&str>) -> Result<(), Box<SyncReply>> {
+    fn admit_member(
+        &mut self,
+        info: MemberInfo,
+        service: Option<&str>,
+        certificate: Option<&CertificateInfo>,
+    ) -> Result<(), Box<SyncReply>> {
         let own = self.machine.own_info().seen;
         if info.seen.id == own.id && info.seen.generation != own.generation {
             // The client then compares itself with this process.
@@ -175,12 +184,7 @@ impl Driver {
             return Err(Box::new(SyncReply::Refused(reason)));
         }
         let now = clock::now();
-        let rival =
-            self.machine.find_by_name(&info.record.facts.node, info.seen.id).filter(|(other, address)| {
-                *address == info.seen.address
-                    || !self.machine.roster.had_name_first(info.seen.id, &info.record.facts.node, *other)
-            });
-        if let Some((other, address)) = rival {
+        if let Some((other, address)) = self.rival_of(&info, certificate) {
             if address != info.seen.address {
                 self.journal.metrics.record_conflict();
                 tracing::warn!(node = %info.record.facts.node, %address, newcomer = %info.seen.address, "member rejected: its name is already in use");
@@ -193,6 +197,23 @@ impl Driver {
         self.machine.record_verified(&info.seen, info.record, now);
         self.dirty = true;
         Ok(())
+    }
+
+    /// The live member that has the name of `newcomer`, and either its address or the better right to that name.
+    fn rival_of(
+        &self,
+        MemberInfo { seen, record }: &MemberInfo,
+        certificate: Option<&CertificateInfo>,
+    ) -> Option<(MemberId, SocketAddr)> {
+        let (roster, node) = (&self.machine.roster, &record.facts.node);
+        let holder = self.machine.find_by_name(node, seen.id)?;
+        if holder.0 == self.twins.own.id || holder.1 == seen.address {
+            return Some(holder);
+        }
+        let title = Title::of(&record.facts, certificate.and_then(Certified::of).as_ref());
+        roster
+            .namesakes(node, title, seen.id)
+            .find(|(other, _)| !self.revoked.contains(other) && !roster.had_name_first(seen.id, node, *other))
     }
 
     /// Checks the certificate of a connection again, because the removal of its machine may have arrived after the handshake.
@@ -209,14 +230,13 @@ impl Driver {
         let Some(certificate) = certificate else {
             return;
         };
-        if self
-            .connector
-            .mesh
-            .as_ref()
-            .is_some_and(|mesh| mesh.material().leaf.info.serial == certificate.serial)
-        {
+        let is_own = |own: &CertificateInfo| {
+            own.serial == certificate.serial || (own.machine.is_some() && own.machine == certificate.machine)
+        };
+        if self.connector.mesh.as_ref().is_some_and(|mesh| is_own(&mesh.material().leaf.info)) {
             self.same_certificate.insert(member);
         }
+        self.machine.roster.certify(member, certificate.id.service(), Certified::of(&certificate));
         self.removed.remove(&member);
         self.revoked.remove(&member);
         let mut certificates = self.certificates.lock().unwrap_or_else(PoisonError::into_inner);

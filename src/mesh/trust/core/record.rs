@@ -90,9 +90,9 @@ pub struct Removal {
     pub at: Stamp,
     /// Its service.
     pub service: String,
-    /// The name in its certificates.
+    /// The name in its certificates; `None` if another machine has that name now.
     pub node: Option<NodeName>,
-    /// The IDs under which it took part in the gossip.
+    /// The IDs under which it took part in the gossip. Without a name also its mark, since release 0.5 would drop a further field.
     pub members: BTreeSet<u64>,
 }
 

@@ -96,11 +96,13 @@ fn add_bans(next: &mut Record, observed: &Observed<'_>) {
     next.used_invitations.extend(decisions.used_tokens.iter().copied());
     for &(machine, revocation) in &decisions.machines {
         let is_server = next.servers.contains_key(&machine);
-        // Only a removal bans a server, and never that of the server itself: it may be the only one.
+        // Only a removal or a replacement bans a server, and never that of the server itself: it may be the only one.
         let is_ban = match revocation.reason {
             Reason::Superseded => false,
             Reason::PrivilegeWithdrawn => true,
-            Reason::Unspecified | Reason::KeyCompromise | Reason::CessationOfOperation => !is_server,
+            Reason::Unspecified | Reason::KeyCompromise | Reason::CessationOfOperation => {
+                !is_server || decisions.replaced.contains(&machine)
+            }
         };
         if is_ban && machine != observed.machine && !next.machines.contains_key(&machine) {
             next.machines.insert(machine, revocation);

@@ -13,7 +13,7 @@ use outrigger_authority::{
 };
 use outrigger_identity::{
     CertificateStatus, Material, MaterialError, MeshTls, NewTrust, PemFiles,
-    ca::{Fingerprint, Version},
+    ca::{Fingerprint, NodeName, Version},
 };
 use outrigger_rt::{DrainWatch, Phase, clock};
 use outrigger_types::{Mono, TrustDomain};
@@ -37,6 +37,8 @@ pub(crate) struct CertificateRenewal {
     is_outdated: bool,
     /// Until then, a certificate that the authority does not know, or that names no machine, is no such reason.
     next_registration: Mono,
+    /// Whether it has asked for a certificate with its name in the mesh. If that was refused, later renewals ask again.
+    has_asked_for_name: bool,
     next_check_in: Mono,
     /// The authority's last bundle of which this sidecar trusts all roots.
     confirmed_roots: Vec<u8>,
@@ -65,6 +67,7 @@ impl CertificateRenewal {
             federated_readings: Settled::new(),
             is_outdated: false,
             next_registration: Mono::ZERO,
+            has_asked_for_name: false,
             next_check_in: Mono::ZERO,
             rotation: (0, 0, 0),
             catch_up_attempts: 0,
@@ -95,6 +98,7 @@ impl CertificateRenewal {
                 is_asked = has_lost_all || self.has_failed(Duty::CheckIn);
                 self.next_retry = Mono::ZERO;
             }
+            self.follow_join().await;
             self.follow_record().await;
             // The authority would reject the handshake.
             let has_expired = clock::wall() > self.mesh.material().leaf.valid_until;
@@ -119,6 +123,30 @@ impl CertificateRenewal {
                 // Errors are logged and retried.
                 let _ = self.renew().await;
             }
+        }
+    }
+
+    /// Takes the certificate that `outrigger join` has written beside this sidecar, if the one in use is no longer valid.
+    async fn follow_join(&mut self) {
+        let own = self.mesh.material().leaf.info.clone();
+        let held = self.fetcher.trust.held();
+        let is_refused = self.has_failed(Duty::Renewal) || self.has_failed(Duty::CheckIn);
+        if !is_refused && own.not_after >= clock::wall() && !held.bans(&own) {
+            return;
+        }
+        let Ok(Some(files)) = self.fetcher.load_stored().await else { return };
+        let files = PemFiles { federated: self.current.federated.clone(), ..files };
+        let Ok(material) = self.fetcher.read_material(&files) else { return };
+        let stored = &material.leaf.info;
+        let is_new = stored.not_before > own.not_before
+            || (stored.not_before == own.not_before && stored.machine != own.machine);
+        if !is_new || held.bans(stored) {
+            return;
+        }
+        self.fetcher.follow_machine(&material).await;
+        if self.apply(files).await.is_ok() {
+            self.start_anew();
+            tracing::info!(serial = %stored.serial, "certificate taken from `outrigger join`");
         }
     }
 
@@ -244,6 +272,9 @@ impl CertificateRenewal {
             Some(_) => own.is_some() && own != material.leaf.info.machine,
             None => own.is_some() && record.is_some() && material.leaf.info.machine.is_none(),
         };
+        let lacks_name =
+            self.fetcher.member_name.is_some() && self.fetcher.member_name != material.leaf.info.node;
+        self.is_outdated |= lacks_name && !std::mem::replace(&mut self.has_asked_for_name, true);
         if (is_unknown || lacks_machine) && clock::now() >= self.next_registration {
             self.next_registration = clock::now().after(REGISTRATION_INTERVAL);
             self.is_outdated = true;
@@ -294,16 +325,30 @@ impl CertificateRenewal {
             self.record(Duty::Renewal, Some(problem.clone()));
             return Err(problem);
         }
+        self.start_anew();
         let facts = self.mesh.material().leaf.info.clone();
-        self.renew_at = renew_at(&facts, self.fetcher.rng.f64());
+        tracing::info!(serial = %facts.serial, "certificate renewed");
+        if let Some(name) = self.fetcher.member_name.as_ref().filter(|name| facts.node.as_ref() != Some(name))
+        {
+            tracing::warn!(
+                configured = %name,
+                certified = facts.node.as_ref().map(NodeName::as_str),
+                "the servers do not certify mesh.node: another machine has that name, or they run release 0.5"
+            );
+        }
+        Ok(Renewed::of(&self.mesh, true))
+    }
+
+    /// Forgets the problems of the last certificate, and schedules the renewal of the one in use.
+    fn start_anew(&mut self) {
+        self.renew_at = renew_at(&self.mesh.material().leaf.info, self.fetcher.rng.f64());
         self.is_outdated = false;
         self.failures = 0;
+        (self.next_check_in, self.next_retry) = (clock::now(), Mono::ZERO);
         self.fetcher.reporter.record_renewal(&self.mesh);
         // The authority has just answered.
         self.problems[Duty::CheckIn as usize] = None;
         self.record(Duty::Renewal, None);
-        tracing::info!(serial = %facts.serial, "certificate renewed");
-        Ok(Renewed::of(&self.mesh, true))
     }
 
     /// Applies `files` with the roots of the record, and writes them to disk.

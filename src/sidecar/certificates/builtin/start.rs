@@ -23,6 +23,7 @@ impl CertificateFetcher {
             first = self.first_certificate(waiting) => first?,
             () = listening => unreachable!("it never ends"),
         };
+        self.follow_machine(&material).await;
         let mesh = self.use_material(material).await.map_err(NoCertificate)?;
         self.reporter.record_validity(&mesh);
         Ok(CertificateRenewal::new(self, mesh, files))

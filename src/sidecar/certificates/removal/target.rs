@@ -1,32 +1,35 @@
-//! Finds the machine that a name stands for, and says what its removal means. The records of the certificate authority
-//! decide, because the machine itself can gossip any name.
+//! The machine that is removed, and what its removal means. `namesakes` finds it.
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{RemovalError, Remover};
+use super::{
+    RemovalError, Remover,
+    namesakes::{Chosen, Known, members as known},
+    scope::Scope,
+};
 use crate::replica::with_authority;
-use outrigger_identity::ca::{Authority, Leaf, MachineId, NodeName, Presented, Serial, Stamp};
+use outrigger_identity::ca::{Authority, Leaf, MachineId, NodeName, Stamp};
 use outrigger_membership::{Handle, Member, MemberId, MemberState, MembershipView};
 use outrigger_rt::clock;
 use outrigger_store::{Level, Readable as _, Replica, SERVICES_PREFIX, Store};
 use outrigger_store_core::key::Key;
-use outrigger_trust::core::record::Record;
+use outrigger_trust::core::record::{Record, Removal};
 use outrigger_types::counted;
 
-/// The machine to remove.
+/// The machine to remove, with those that had its name before.
 pub(super) struct Target {
     pub(super) node: String,
     pub(super) service: String,
-    /// One of its certificates; `None` if all have expired long ago.
-    pub(super) certificate: Option<Leaf>,
+    pub(super) scope: Scope,
+    /// A certificate of each; none if all have expired long ago.
+    pub(super) certificates: Vec<Leaf>,
     /// Its certificates of which the authority has no record, as after a restore.
     pub(super) unrecorded: Vec<Leaf>,
-    /// Its IDs in the record of trust, if it is a server whose certificates are forgotten. A server can return after any time.
+    /// Its IDs in the record of trust, if it is a server whose certificates are forgotten.
     pub(super) servers: Vec<MachineId>,
-    /// The members that have its name, and are not known to be another machine.
     named: Vec<MemberId>,
-    /// The live member whose certificate it has, if it is a copy under another name.
-    original: Option<String>,
+    /// The live members with other names that have its certificate.
+    sharing: BTreeSet<String>,
     /// IDs of its replicas of the store.
     pub(super) replicas: Vec<String>,
     /// Whether it may have the key of the certificate authority.
@@ -34,72 +37,59 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// `name` is `NODE` or `SERVICE/NODE`. If `is_forced`, the second form also names a machine that nobody here knows.
+    /// `name` is `NODE` or `SERVICE/NODE`, perhaps with a [`Scope`]. If `is_forced`, the second form also names a machine that
+    /// nobody here knows.
     pub(super) async fn find(name: &str, is_forced: bool, remover: &Remover) -> Result<Self, RemovalError> {
+        let (node, scope) = Scope::split(name);
         let (wanted, node) =
-            name.split_once('/').map_or((None, name), |(service, node)| (Some(service), node));
-        let is_wanted = |service: &str| wanted.is_none_or(|wanted| wanted == service);
-        let mut leaves = with_authority(&remover.authority, Authority::leaves).await?;
-        let view = remover.members.view();
-        let mut unrecorded = unrecorded(&leaves, &view, &remover.members);
-        leaves.extend(unrecorded.iter().cloned());
-        let presented = |member: &Member| {
-            let serial: Serial = remover.members.certificate_of(member.id)?.serial.parse().ok()?;
-            leaves.iter().find(|leaf| leaf.serial == serial)
-        };
-        let has_name = |member: &&Arc<Member>| {
-            member.facts.as_ref().is_some_and(|facts| *facts.node == *node && is_wanted(&facts.service))
-        };
-        let mut named: Vec<&Arc<Member>> = known(&view).filter(has_name).collect();
-        let has_node = |leaf: &&Leaf| {
-            leaf.node.as_ref().is_some_and(|own| own.as_str() == node)
-                && leaf.identity.service().is_some_and(is_wanted)
-        };
-        let holders = leaves.iter().filter(has_node).collect();
-        let claimants = named.iter().filter_map(|member| presented(member)).collect();
-        let own = meant(holders, claimants, node, wanted.is_some())?;
-        let certificate = only_instance(&own)?.cloned();
-        let is_its = |leaf: &Leaf| certificate.as_ref().is_some_and(|own| own.is_of_same_instance(leaf));
-        unrecorded.retain(is_its);
-        named.retain(|member| presented(member).is_none_or(is_its));
-        named.extend(known(&view).filter(|member| presented(member).is_some_and(is_its)));
-        check_removable(node, &named, certificate.is_some(), &view)?;
-        let replicas = replicas(node, &named, &view, remover);
-        let facts = || named.iter().filter_map(|member| member.facts.as_ref());
-        let service = certificate
-            .as_ref()
-            .and_then(|leaf| leaf.identity.service())
-            .or(facts().next().map(|facts| &*facts.service));
+            node.split_once('/').map_or((None, node), |(service, node)| (Some(service), node));
+        let leaves = with_authority(&remover.authority, Authority::leaves).await?;
         let held = remover.signer.trust().held();
-        // A member that has taken the name of a forgotten server is removed first, and alone.
-        let holder = service.filter(|_| certificate.as_ref().is_some_and(|leaf| leaf.revoked.is_none()));
-        let servers = forgotten_servers(held.record(), holder.or(wanted), node, &leaves);
-        let was_server = !replicas.is_empty() || !servers.is_empty();
+        let all = Known::new(leaves, held.record(), remover, clock::wall().into());
+        let Chosen { scope, certificates, servers, members } = all.choose(wanted, node, scope)?;
+        if scope == Scope::Earlier && certificates.is_empty() && servers.is_empty() {
+            return Err(RemovalError::Refused(format!("no earlier machine with the name `{node}` is known")));
+        }
+        check_removable(node, &members, !certificates.is_empty(), &all.view)?;
+        let replicas = replicas(node, &members, &all.view, remover);
+        let is_recorded =
+            |leaf: &Leaf| leaf.machine().is_some_and(|id| held.record().servers.contains_key(&id));
+        let was_server = !replicas.is_empty() || !servers.is_empty() || certificates.iter().any(is_recorded);
         let is_name = |service: &&str| {
             remover.authority.trust_domain().service(service).is_ok() && node.parse::<NodeName>().is_ok()
         };
-        let absent =
-            remover.absent.iter().find(|machine| machine.node == node && is_wanted(&machine.service));
-        let service = service
-            .or(absent.map(|machine| &*machine.service))
+        let facts = || members.iter().filter_map(|member| member.facts.as_ref());
+        let absent = remover.absent.iter().filter(|machine| machine.node == node);
+        let service = (certificates.last().and_then(|leaf| leaf.identity.service()))
+            .or(facts().next().map(|facts| &*facts.service))
+            .or(absent
+                .map(|machine| &*machine.service)
+                .find(|one| wanted.is_none_or(|wanted| wanted == *one)))
             .or_else(|| was_server.then(|| wanted.unwrap_or_else(|| only_server_service(held.record()))))
             .or(wanted.filter(|service| is_forced && is_name(service)))
             .ok_or_else(|| RemovalError::Unknown(name.to_owned()))?
             .to_owned();
         // A member may claim to be a server, so its service must have one, too.
         let may_be_server =
-            named.is_empty() || facts().any(|facts| facts.store.is_some_and(|role| role.is_server));
-        let is_server = was_server || (may_be_server && has_servers(&service, &view, remover).await);
-        let original = original(certificate.as_ref(), &named).filter(|holder| holder != node);
-        let named = named.iter().map(|member| member.id).collect();
+            members.is_empty() || facts().any(|facts| facts.store.is_some_and(|role| role.is_server));
+        let is_server = was_server || (may_be_server && has_servers(&service, &all.view, remover).await);
+        let is_its = |leaf: &&Leaf| certificates.iter().any(|own| own.is_of_same_instance(leaf));
+        let live = members.iter().filter(|member| member.state.is_live());
+        let mut sharing: BTreeSet<_> =
+            live.filter_map(|one| Some(one.facts.as_ref()?.node.to_string())).collect();
+        // One member that is named as in its certificate shares nothing.
+        if !sharing.remove(node) && sharing.len() == 1 {
+            sharing.clear();
+        }
         Ok(Self {
             node: node.to_owned(),
             service,
-            certificate,
-            unrecorded,
+            scope,
+            unrecorded: all.unrecorded.iter().filter(is_its).cloned().collect(),
+            named: members.iter().map(|member| member.id).collect(),
+            certificates,
             servers,
-            named,
-            original,
+            sharing,
             replicas,
             is_server,
         })
@@ -121,15 +111,37 @@ impl Target {
         ids.into_iter().collect()
     }
 
-    /// The name in its certificates.
-    pub(super) fn certified_name(&self) -> Option<NodeName> {
-        self.certificate.as_ref().map_or_else(|| self.node.parse().ok(), |leaf| leaf.node.clone())
+    /// What the record of trust says about its removal. `members` are its IDs in the gossip.
+    pub(super) fn removal(&self, members: &[MemberId], at: Stamp) -> Removal {
+        let mut members: BTreeSet<u64> = members.iter().map(|member| member.0).collect();
+        let node = match self.scope {
+            Scope::All => {
+                self.certificates.last().and_then(|leaf| leaf.node.clone()).or(self.node.parse().ok())
+            }
+            Scope::Earlier => {
+                members.extend(self.certificates.iter().filter_map(Leaf::bearer));
+                members.extend(self.servers.iter().map(|server| server.mark()));
+                None
+            }
+        };
+        Removal { at, service: self.service.clone(), node, members }
+    }
+
+    /// Says that the present holder of the name is not removed, if it is not.
+    pub(super) fn spared(&self) -> Option<String> {
+        let node = &self.node;
+        (self.scope == Scope::Earlier).then(|| {
+            format!(
+                "this is the earlier machine of that name. The one that has replaced it stays a member; to remove that one, \
+                 name it `{node}@all`"
+            )
+        })
     }
 
     /// What a removal would do.
     pub(super) fn plan(&self) -> Vec<String> {
         let replica = (!self.replicas.is_empty()).then_some("remove its replica from the store");
-        let is_known = self.certificate.is_some() || !self.servers.is_empty();
+        let is_known = !self.certificates.is_empty() || !self.servers.is_empty();
         let ban = if is_known {
             "ban the machine, and revoke its certificates"
         } else {
@@ -137,15 +149,14 @@ impl Target {
         };
         let steps =
             replica.into_iter().chain([ban, "have all members forget it, and replace the gossip key"]);
-        steps.map(str::to_owned).collect()
+        self.spared().into_iter().chain(steps.map(str::to_owned)).collect()
     }
 
     /// What the operator must confirm. Refuses a removal that would end the quorum.
     pub(super) fn warnings(&self, remover: &Remover) -> Result<Vec<String>, RemovalError> {
-        let shared = self.original.iter().map(|original| {
+        let shared = self.sharing.iter().map(|other| {
             format!(
-                "It has the certificate of `{original}`, which is running. `{original}` is removed as well, and then needs a new \
-                 invitation."
+                "`{other}` runs with its certificate. `{other}` is removed as well, and then needs a new one."
             )
         });
         if !self.is_server {
@@ -202,19 +213,6 @@ impl Target {
     }
 }
 
-/// What the certificates of members say, as far as `leaves` lacks them.
-fn unrecorded(leaves: &[Leaf], view: &MembershipView, members: &Handle) -> Vec<Leaf> {
-    let serials: BTreeSet<Serial> = leaves.iter().map(|leaf| leaf.serial).collect();
-    let shown = known(view).filter_map(|member| {
-        let mut leaf = Presented::of(members.certificate_of(member.id).as_ref()?)?.to_leaf();
-        // A member that borrows a name is removed together with the owner of that name.
-        let gossiped = || member.facts.as_ref()?.node.parse().ok();
-        leaf.node = leaf.node.or_else(gossiped);
-        Some(leaf)
-    });
-    shown.filter(|leaf| !serials.contains(&leaf.serial)).collect()
-}
-
 /// Refuses this server itself, and members whose certificates it cannot revoke.
 fn check_removable(
     node: &str,
@@ -247,15 +245,6 @@ fn replicas(node: &str, members: &[&Arc<Member>], view: &MembershipView, remover
     status.voters.iter().chain(&status.standbys).filter(is_meant).map(|replica| replica.id.clone()).collect()
 }
 
-/// The servers of `record` that have the name `node`, and none of `leaves`. None if `service` runs no servers.
-fn forgotten_servers(record: &Record, service: Option<&str>, node: &str, leaves: &[Leaf]) -> Vec<MachineId> {
-    if service.is_some_and(|service| record.server_services().is_none_or(|all| !all.contains(service))) {
-        return Vec::new();
-    }
-    let named = record.servers.iter().filter(|(_, server)| server.node == node).map(|(machine, _)| *machine);
-    named.filter(|machine| leaves.iter().all(|leaf| leaf.machine() != Some(*machine))).collect()
-}
-
 /// Empty if several services run servers.
 fn only_server_service(record: &Record) -> &str {
     record.server_services().filter(|all| all.len() == 1).and_then(BTreeSet::first).map_or("", String::as_str)
@@ -273,66 +262,6 @@ pub(super) fn loses_quorum(running: usize, voters: usize) -> RemovalError {
 pub(crate) fn is_running(voter: &Replica, view: &MembershipView) -> bool {
     let member = view.members.iter().find(|member| member.id.to_string() == voter.id);
     member.is_some_and(|member| member.state == MemberState::Alive && !view.is_revoked(member))
-}
-
-/// The name in `certificate`, if one of `members` is live and has that name.
-fn original(certificate: Option<&Leaf>, members: &[&Arc<Member>]) -> Option<String> {
-    let holder = certificate?.node.as_ref()?.as_str();
-    let mut live =
-        members.iter().filter(|member| member.state.is_live()).filter_map(|member| member.facts.as_ref());
-    live.any(|facts| *facts.node == *holder).then(|| holder.to_owned())
-}
-
-/// All members, also those of an earlier removal, which may have been interrupted.
-fn known(view: &MembershipView) -> impl Iterator<Item = &Arc<Member>> {
-    view.members.iter().chain(&view.removed)
-}
-
-/// Chooses between the certificates of the `holders` of a name, and those of the `claimants` that gossip it. They differ if
-/// `mesh.node` is not `mtls.ca.node`, and anybody can set that. A name that `is_qualified` by its service means the holder.
-fn meant<'a>(
-    holders: Vec<&'a Leaf>,
-    mut claimants: Vec<&'a Leaf>,
-    node: &str,
-    is_qualified: bool,
-) -> Result<Vec<&'a Leaf>, RemovalError> {
-    let now = Stamp::from(clock::wall());
-    claimants.retain(|leaf| {
-        holders.is_empty() || (leaf.is_live(now) && !holders.iter().any(|one| one.is_of_same_instance(leaf)))
-    });
-    let is_held = holders.iter().any(|leaf| leaf.is_live(now));
-    let mut names: BTreeSet<String> =
-        claimants.iter().filter(|leaf| leaf.is_live(now)).filter_map(|leaf| full_name(leaf)).collect();
-    if claimants.is_empty() || (is_held && is_qualified) {
-        return Ok(holders);
-    }
-    if !is_held && names.len() <= 1 {
-        return Ok(claimants);
-    }
-    names.extend(holders.iter().filter(|leaf| leaf.is_live(now)).filter_map(|leaf| full_name(leaf)));
-    Err(RemovalError::Refused(format!(
-        "a member calls itself `{node}`, but has the certificate of another name: name the machine as its certificate does, {}",
-        names.into_iter().collect::<Vec<_>>().join(" or ")
-    )))
-}
-
-fn full_name(leaf: &Leaf) -> Option<String> {
-    Some(format!("`{}/{}`", leaf.identity.service()?, leaf.node.as_ref()?))
-}
-
-/// Returns the latest of `leaves`, unless several services have valid ones.
-fn only_instance<'a>(leaves: &[&'a Leaf]) -> Result<Option<&'a Leaf>, RemovalError> {
-    let now = Stamp::from(clock::wall());
-    let may_return = |leaf: &Leaf| leaf.machine().is_some() && leaf.revoked.is_none();
-    let live = || leaves.iter().filter(|leaf| leaf.is_live(now) || may_return(leaf));
-    let names: BTreeSet<String> = live().filter_map(|leaf| full_name(leaf)).collect();
-    if names.len() > 1 {
-        let names = names.into_iter().collect::<Vec<_>>().join(" or ");
-        return Err(RemovalError::Refused(format!(
-            "several services have a member with this name: name it as {names}"
-        )));
-    }
-    Ok(live().next_back().or(leaves.last()).copied())
 }
 
 /// Whether instances of `service` are or were servers with a replica of the authority. In doubt they were.

@@ -30,7 +30,7 @@ use outrigger_console::{
 pub(crate) struct RemoveArgs {
     #[command(flatten)]
     asked: QueryArgs,
-    /// Name of the member, as in `outrigger members`
+    /// Name of the member, as in `outrigger members`. After a replacement under one name: NAME@earlier or NAME@all
     #[arg(value_name = "NAME")]
     node: String,
     /// Remove a server, or a copy together with its original, without asking

@@ -24,7 +24,13 @@ fn join(authority: &Authority, token: &JoinToken, node: &str) -> Member {
         node: node.parse().ok(),
         ttl: None,
         machine: Some(key.id()),
-        member: Some(NewMember { attempt: node.into(), service: None, if_name_is_taken: NameClash::Rename }),
+        member: Some(NewMember {
+            attempt: node.into(),
+            service: None,
+            if_name_is_taken: NameClash::Rename,
+            former: None,
+            replaces: Vec::new(),
+        }),
     };
     Member { key, certificate: facts(&authority.admit(&candidate, start()).unwrap().signed) }
 }

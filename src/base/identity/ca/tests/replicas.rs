@@ -64,6 +64,8 @@ fn candidate(token: &JoinToken, attempt: &str) -> Candidate {
             attempt: attempt.to_owned(),
             service: None,
             if_name_is_taken: crate::ca::NameClash::Rename,
+            former: None,
+            replaces: Vec::new(),
         }),
     }
 }
@@ -202,6 +204,8 @@ fn many_joins_under_one_name_stop_no_renewal() {
             attempt: number.to_string(),
             service: None,
             if_name_is_taken: crate::ca::NameClash::Keep,
+            former: None,
+            replaces: Vec::new(),
         });
         authority.admit(&Candidate { member, ..candidate(&token, "") }, start()).unwrap().signed
     };

@@ -13,22 +13,27 @@ use outrigger_rt::clock;
 use outrigger_telemetry::metrics::CaResult;
 
 pub(super) async fn handle(shared: &CaServerState, request: Request<Incoming>) -> Result<Bytes, CaRejection> {
-    let JoinRequest { token, csr, node, if_name_is_taken, service, attempt, machine, time } =
+    let JoinRequest { token, csr, node, if_name_is_taken, service, attempt, machine, former, time } =
         read_request(request).await?;
     let token = token.parse().map_err(|error| CaRejection::from_error(&CaError::Token(error)))?;
     check_clock(time)?;
+    let former = renewal::verify(former.as_deref(), &csr)?;
     let candidate = Candidate {
         machine: renewal::verify(machine.as_deref(), &csr)?,
         request: csr,
         token,
         node: Some(parse_node(&node)?),
         ttl: Some(shared.leaf_ttl),
-        member: Some(NewMember { attempt, service, if_name_is_taken }),
+        member: Some(NewMember { attempt, service, if_name_is_taken, former, replaces: Vec::new() }),
     };
     let (signed, welcome) = shared.orders.decide(candidate).await?;
     log_signed(&signed);
     json(&welcome)
 }
+
+/// The remedy for a name that another machine keeps.
+pub(super) const NAME_HINT: &str = "join under another name, with empty directories. If the other machine is gone for good, you can \
+    instead run `outrigger members remove` for it, and get a new invitation";
 
 /// The remedy for a rejected token.
 pub(super) fn hint(error: TokenError) -> &'static str {

@@ -3,11 +3,11 @@
 use http::{HeaderMap, StatusCode};
 
 use super::{CaRejection, CaServerState};
-use crate::protocol::{MACHINE_FIELD, SHOWN_FIELD};
+use crate::protocol::{MACHINE_FIELD, MEMBER_FIELD, SHOWN_FIELD};
 use data_encoding::BASE64;
 use outrigger_identity::{
     CertificateDer, CertificateInfo, MachineKey,
-    ca::{MachineId, Presented, Proof},
+    ca::{MachineId, NodeName, Presented, Proof},
 };
 use outrigger_telemetry::metrics::CaResult;
 
@@ -30,6 +30,7 @@ pub(super) fn authorize(
     caller: Option<&CertificateInfo>,
     fields: &HeaderMap,
     machine: Option<MachineId>,
+    node: Option<NodeName>,
 ) -> Result<(Presented, Proof), CaRejection> {
     let (certificate, is_root_trusted) = match (caller, fields.get(SHOWN_FIELD), machine) {
         (Some(caller), ..) => (caller.clone(), true),
@@ -45,6 +46,7 @@ pub(super) fn authorize(
     let presented = Presented::of(&certificate);
     let presented =
         presented.ok_or_else(|| refused("the certificate's serial number is not from this authority"))?;
+    let presented = presented.asking_for(node.filter(|_| fields.contains_key(MEMBER_FIELD)));
     Ok((presented, Proof { machine, is_root_trusted, has_certificate_key: caller.is_some() }))
 }
 
