@@ -1,6 +1,8 @@
 //! What this node knows about the members: their states, their facts, and who has proved its identity. Creates the view
 //! of the mesh and decides which members can get requests.
 
+mod isolation;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
@@ -83,6 +85,8 @@ pub struct Roster {
     retracted: BTreeSet<MemberId>,
     /// Members that were lost when most members were lost at once.
     lost: Option<BTreeSet<MemberId>>,
+    /// Whether the servers were out of reach, too.
+    is_isolated: bool,
 }
 
 impl Roster {
@@ -447,28 +451,6 @@ impl Roster {
             && since.is_some_and(|(own, other)| own <= other)
     }
 
-    /// Checks whether this node is probably cut off, rather than most others being dead; `Some` when the result
-    /// changes.
-    pub fn update_isolation(&mut self) -> Option<bool> {
-        if self.recent_deaths.is_empty() && self.lost.is_none() {
-            return None;
-        }
-        let alive = self.statuses.values().filter(|status| status.state.is_live()).count();
-        let was_isolated = self.lost.is_some();
-        let died = self.recent_deaths.iter().map(|(id, _)| id).chain(self.lost.iter().flatten());
-        let is_dead =
-            |id: &&MemberId| self.statuses.get(id).is_some_and(|status| status.state == MemberState::Dead);
-        let lost: BTreeSet<MemberId> = died.filter(is_dead).copied().collect();
-        let is_isolated = lost.len() > alive && (was_isolated || lost.len() > 1);
-        self.lost = is_isolated.then_some(lost);
-        (was_isolated != is_isolated).then_some(is_isolated)
-    }
-
-    /// Whether this node is probably cut off.
-    pub fn is_isolated(&self) -> bool {
-        self.lost.is_some()
-    }
-
     fn routable(&self, id: MemberId, status: &MemberStatus, now: Mono) -> Routable {
         let (facts, has_left) = match (self.contradicted_proof(id), self.records.get(&id)) {
             (Some(proof), _) => (&*proof.facts, false),
@@ -488,7 +470,7 @@ impl Roster {
                 if is_damped { Routable::Reduced } else { Routable::Yes }
             }
             MemberState::Suspect => Routable::Reduced,
-            MemberState::Dead if self.lost.as_ref().is_some_and(|lost| lost.contains(&id)) => {
+            MemberState::Dead if self.cut_off_from().is_some_and(|lost| lost.contains(&id)) => {
                 Routable::LastResort
             }
             MemberState::Dead | MemberState::Left => Routable::No,
@@ -553,7 +535,7 @@ impl Roster {
             callers: members.iter().filter(is_caller).map(|member| member.id).collect(),
             members,
             unlocated,
-            is_isolated: self.lost.as_ref().is_some_and(is_mostly_silent),
+            is_isolated: self.cut_off_from().is_some_and(is_mostly_silent),
             ..MembershipView::default()
         }
     }

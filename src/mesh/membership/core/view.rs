@@ -147,7 +147,7 @@ pub struct MembershipView {
     /// Local health score of this node: 0 is healthy, at most 7. Scales the intervals and timeouts of its probes,
     /// and so delays its suspicions.
     pub health_score: u8,
-    /// Most members were lost at once, so this node is probably cut off.
+    /// Most members were lost at once, and it does not reach most servers, so this node is probably cut off.
     pub is_isolated: bool,
     /// Probes have failed, and no packet has arrived during the last few.
     pub hears_nobody: bool,

@@ -258,9 +258,13 @@ impl Machine {
         }
         if changed {
             self.rescale();
-            if let Some(isolated) = self.roster.update_isolation() {
-                self.hooks.out.push(Output::Event(Event::Isolated(isolated)));
-            }
+            self.review_isolation();
+        }
+    }
+
+    pub(super) fn review_isolation(&mut self) {
+        if let Some(isolated) = self.roster.update_isolation(&self.own_record.facts, self.hooks.now) {
+            self.hooks.out.push(Output::Event(Event::Isolated(isolated)));
         }
     }
 

@@ -77,6 +77,9 @@ impl Machine {
         let (swim, items) = packet::decode(bytes)?;
         let identity = if swim.is_empty() { None } else { Some(self.validate_swim(sender, swim)?) };
         self.roster.record_packet(now);
+        if self.roster.is_isolated() {
+            self.review_isolation();
+        }
         if self.roster.status_of(sender).is_some_and(|status| status.state == MemberState::Dead) {
             self.reset_if_isolated();
         }

@@ -1,5 +1,7 @@
 //! Which members get requests, and when a node considers itself isolated.
 
+use std::ops::RangeInclusive;
+
 use super::*;
 use crate::core::fact::{StoreRole, tests::facts};
 use outrigger_types::Tags;
@@ -30,10 +32,33 @@ fn record(id: u64, facts: Facts) -> FactRecord {
 fn roster(count: u64) -> Roster {
     let mut roster = Roster::new(OWN, false);
     for id in 1..=count {
-        roster.merge_facts(&record(id, facts(&format!("n{id}"))));
+        roster.merge_facts(&record(id, client(&format!("n{id}"))));
         roster.set_status(MemberId(id), sight(MemberState::Alive), at(0));
     }
     roster
+}
+
+fn client(node: &str) -> Facts {
+    Facts { store: None, ..facts(node) }
+}
+
+/// The same, with the members 1 to 3 as servers.
+fn with_servers(count: u64) -> Roster {
+    let mut roster = roster(count);
+    for id in 1..=3 {
+        roster.merge_facts(&FactRecord { sequence: 2, ..record(id, facts(&format!("n{id}"))) });
+    }
+    roster
+}
+
+/// Gives members a state, while packets arrive. Returns whether a node with the facts `own` is cut off then.
+fn change(roster: &mut Roster, own: &Facts, ids: RangeInclusive<u64>, state: MemberState, now: u64) -> bool {
+    roster.record_packet(at(now));
+    for id in ids {
+        roster.set_status(MemberId(id), sight(state), at(now));
+        roster.update_isolation(own, at(now));
+    }
+    roster.is_isolated()
 }
 
 fn routable(roster: &Roster, id: u64, now: Mono) -> Routable {
@@ -79,7 +104,7 @@ fn routability_follows_member_state_and_facts() {
         change(&mut record);
         roster.merge_facts(&record);
         roster.set_status(MemberId(1), sight(state), at(1));
-        roster.update_isolation();
+        roster.update_isolation(&client("own"), at(1));
         assert_eq!(routable(&roster, 1, at(1)), expected, "{name}");
     }
 }
@@ -264,7 +289,7 @@ fn losing_most_members_at_once_means_isolation() {
     let mut lose = |id: u64, state, now| {
         roster.record_packet(at(now));
         roster.set_status(MemberId(id), sight(state), at(now));
-        roster.update_isolation()
+        roster.update_isolation(&client("own"), at(now))
     };
     assert_eq!([lose(1, MemberState::Dead, 1), lose(2, MemberState::Dead, 2)], [None, None]);
     assert_eq!(lose(3, MemberState::Dead, 3), Some(true));
@@ -280,10 +305,53 @@ fn members_dying_one_by_one_while_no_packets_arrive_means_isolation() {
     let mut transitions = Vec::new();
     for id in 1..=30 {
         roster.set_status(MemberId(id), sight(MemberState::Dead), at(10 * id));
-        transitions.extend(roster.update_isolation());
+        transitions.extend(roster.update_isolation(&client("own"), at(10 * id)));
     }
     assert_eq!(transitions, [true]);
     assert!((1..=30).all(|id| routable(&roster, id, at(301)) == Routable::LastResort));
+}
+
+#[test]
+fn whoever_reaches_the_servers_is_not_cut_off_however_often_most_members_die() {
+    let (mut roster, own) = (with_servers(3), client("own"));
+    for round in 1..=50 {
+        let (ids, now) = (round * 20..=round * 20 + 19, round * 15);
+        change(&mut roster, &own, ids.clone(), MemberState::Alive, now);
+        ids.clone().for_each(|id| assert!(roster.merge_facts(&record(id, client("task")))));
+        change(&mut roster, &own, 1..=2, MemberState::Suspect, now + 5);
+        assert!(!change(&mut roster, &own, ids.clone(), MemberState::Dead, now + 6), "round {round}");
+        assert!(ids.into_iter().all(|id| routable(&roster, id, at(now + 6)) == Routable::No));
+        change(&mut roster, &own, 1..=2, MemberState::Alive, now + 7);
+    }
+    // Those that died while the servers were in reach do not make a later loss look larger.
+    assert!(!change(&mut roster, &own, 1..=1, MemberState::Dead, 900));
+    assert!(change(&mut roster, &own, 2..=3, MemberState::Dead, 901));
+    assert_eq!(routable(&roster, 1000, at(901)), Routable::No);
+}
+
+#[test]
+fn a_node_is_cut_off_once_most_servers_turn_out_to_be_among_the_lost() {
+    let (mut roster, own) = (with_servers(20), client("own"));
+    assert!(!change(&mut roster, &own, 6..=20, MemberState::Dead, 1));
+    assert!(!change(&mut roster, &own, 1..=1, MemberState::Dead, 30));
+    assert!(change(&mut roster, &own, 2..=2, MemberState::Dead, 40));
+    assert_eq!(routable(&roster, 6, at(40)), Routable::LastResort);
+    assert!(!change(&mut roster, &own, 2..=2, MemberState::Alive, 50));
+}
+
+#[test]
+fn servers_that_were_not_probed_do_not_count_while_no_packet_arrives() {
+    let mut roster = with_servers(20);
+    (4..=20).for_each(|id| roster.set_status(MemberId(id), sight(MemberState::Dead), at(30)));
+    assert_eq!(roster.update_isolation(&client("own"), at(30)), Some(true));
+    roster.record_packet(at(31));
+    assert_eq!(roster.update_isolation(&client("own"), at(31)), Some(false));
+}
+
+#[test]
+fn the_only_server_is_never_cut_off_but_one_of_several_is() {
+    assert!(!change(&mut roster(20), &facts("own"), 1..=20, MemberState::Dead, 1));
+    assert!(change(&mut with_servers(20), &facts("own"), 1..=20, MemberState::Dead, 1));
 }
 
 #[test]
@@ -319,7 +387,7 @@ fn members_dying_again_after_a_retraction_do_not_cause_isolation() {
     ] {
         roster.record_packet(at(now));
         (1..=3).for_each(|id| roster.set_status(MemberId(id), sight(state), at(now)));
-        assert_eq!(roster.update_isolation(), expected, "{now} s");
+        assert_eq!(roster.update_isolation(&client("own"), at(now)), expected, "{now} s");
         roster.mark_retracted((1..=3).map(MemberId));
     }
 }
@@ -329,7 +397,7 @@ fn members_lost_during_isolation_are_routable_as_a_last_resort() {
     let mut roster = roster(2);
     for id in [1, 2] {
         roster.set_status(MemberId(id), sight(MemberState::Dead), at(1));
-        roster.update_isolation();
+        roster.update_isolation(&client("own"), at(1));
     }
     assert_eq!(routable(&roster, 1, at(1)), Routable::LastResort);
 }
@@ -340,7 +408,7 @@ fn members_dying_one_by_one_while_packets_arrive_is_not_isolation() {
     for id in 1..=5 {
         roster.record_packet(at(id * 60));
         roster.set_status(MemberId(id), sight(MemberState::Dead), at(id * 60));
-        assert_eq!(roster.update_isolation(), None);
+        assert_eq!(roster.update_isolation(&client("own"), at(id * 60)), None);
     }
 }
 
@@ -349,7 +417,7 @@ fn graceful_leaves_do_not_cause_isolation() {
     let mut roster = roster(3);
     for id in 1..=3 {
         roster.set_status(MemberId(id), sight(MemberState::Left), at(1));
-        assert_eq!(roster.update_isolation(), None);
+        assert_eq!(roster.update_isolation(&client("own"), at(1)), None);
     }
 }
 
