@@ -17,6 +17,8 @@ pub struct MissingServices(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     expected: BTreeSet<String>,
+    /// Those that have had instances since this process started.
+    reached: BTreeSet<String>,
     /// The number of calls, the last one, and whether its host had routes.
     calls: BTreeMap<String, (u32, LastCall, bool)>,
 }
@@ -52,14 +54,25 @@ impl MissingServices {
         self.lock().expected.contains(name)
     }
 
+    /// Notes services that have instances, so that their names are not taken for typing errors once the mesh has forgotten them.
+    pub fn note_reached<'a>(&self, names: impl Iterator<Item = &'a str>) {
+        let names: Vec<String> = names.map(str::to_ascii_lowercase).collect();
+        let reached = &mut self.lock().reached;
+        if reached.len() > MAX_REACHED {
+            reached.clear();
+        }
+        reached.extend(names);
+    }
+
     /// Counts a call that has failed.
     pub fn count_call(&self, name: &str, has_routes: bool, now: Mono) {
         if name.len() > MAX_NAME_BYTES {
             return;
         }
-        let State { expected, calls } = &mut *self.lock();
+        let State { expected, reached, calls } = &mut *self.lock();
         calls.retain(|_, (_, last, _)| now.since(last.at) < MEMORY);
-        let count = calls.get(name).map_or(1, |(count, ..)| REPEATED.min(count + 1));
+        let first = if reached.contains(name) { REPEATED } else { 1 };
+        let count = calls.get(name).map_or(first, |(count, ..)| REPEATED.min(count + 1));
         let last = LastCall::after(calls.get(name).map(|(_, last, _)| *last), now);
         calls.insert(name.to_owned(), (count, last, has_routes));
         if calls.len() > MAX_NAMES
@@ -72,7 +85,7 @@ impl MissingServices {
     /// Those that were called recently, and that should exist or were called repeatedly. A name that has got routes since
     /// then needs no service.
     pub fn needed(&self, has_routes: impl Fn(&str) -> bool, now: Mono) -> Vec<String> {
-        let State { expected, calls } = &*self.lock();
+        let State { expected, calls, .. } = &*self.lock();
         let needed = calls.iter().filter(|(name, (count, last, had_routes))| {
             last.is_recent(now)
                 && (*count == REPEATED || expected.contains(*name))
@@ -105,6 +118,7 @@ const SHORT_MEMORY: Duration = Duration::from_secs(45);
 /// Fewer calls may be somebody's typing error.
 const REPEATED: u32 = 3;
 const MAX_NAMES: usize = 64;
+const MAX_REACHED: usize = 4096;
 /// The limit of DNS.
 const MAX_NAME_BYTES: usize = 253;
 
@@ -119,6 +133,15 @@ mod tests {
         assert!(
             pausing(60).is_recent(at(165)) && pausing(1).is_recent(at(140)) && !pausing(1).is_recent(at(150))
         );
+    }
+
+    #[test]
+    fn a_service_that_was_reached_is_missed_from_the_first_call() {
+        let missing = MissingServices::default();
+        missing.note_reached(["Web", "uncalled"].into_iter());
+        missing.note_reached(std::iter::empty());
+        ["web", "wbe"].into_iter().for_each(|name| missing.count_call(name, false, Mono::ZERO));
+        assert_eq!(missing.needed(|_| false, Mono::ZERO), ["web"]);
     }
 
     #[test]

@@ -60,7 +60,6 @@ impl Zone {
                 // With the search domain `mesh`, clients also ask for names that were never meant to be services.
                 if let Some(name) = host.strip_suffix(MESH_DOMAIN)
                     && self.book.find(&host).is_some()
-                    && self.missing.is_expected(name)
                 {
                     self.missing.count_call(name, snapshot.has_routes_for_name(name), clock::now());
                 }
