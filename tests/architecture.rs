@@ -1,6 +1,8 @@
 //! The rules of ARCHITECTURE.md and CONTRIBUTING.md that Cargo and clippy cannot check. Each rule is one test; what it
 //! checks is in `architecture/rules.rs`. That each rule can fail is shown in `architecture/self_tests.rs`.
 
+#[path = "architecture/expiring.rs"]
+mod expiring;
 #[path = "architecture/released_paths.rs"]
 mod released_paths;
 #[path = "architecture/rules.rs"]

@@ -413,6 +413,96 @@ tests:
               summary: "A root certificate expires in 20d 0h 0m 0s"
               runbook: docs/reference/troubleshooting.md#outriggerrootexpires
 
+  - name: each kind of thing that expires is one alert, until it is replaced
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_expiring_timestamp_seconds{instance="a",kind="identity"}', values: 1728000x15 0x5 }
+      - { series: 'outrigger_expiring_timestamp_seconds{instance="a",kind="certificate"}', values: 1728000x15 0x5 }
+      - { series: 'outrigger_expiring_timestamp_seconds{instance="a",kind="revocation_list"}', values: 1728000x15 0x5 }
+      - { series: 'outrigger_expiring_timestamp_seconds{instance="a",kind="invitation"}', values: 1728000x15 0x5 }
+      - { series: 'outrigger_expiring_timestamp_seconds{instance="a",kind="absent_machine"}', values: 1728000x15 0x5 }
+      - { series: 'outrigger_expiring_timestamp_seconds{instance="b",kind="invitation"}', values: 1728000x15 0x5 }
+      - { series: 'outrigger_expiring_timestamp_seconds{instance="a",kind="root"}', values: 14688900x15 0x5 }
+      - { series: 'outrigger_expiring_timestamp_seconds{instance="b",kind="intermediate"}', values: 14775300x15 0x5 }
+    alert_rule_test:
+      - alertname: OutriggerExpiresSoon
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, kind: identity }
+            exp_annotations:
+              summary: "Something of the kind identity runs out, by 1970-01-21 00:00:00 +0000 UTC"
+              runbook: docs/reference/troubleshooting.md#outriggerexpiressoon
+          - exp_labels: { severity: warning, kind: certificate }
+            exp_annotations:
+              summary: "Something of the kind certificate runs out, by 1970-01-21 00:00:00 +0000 UTC"
+              runbook: docs/reference/troubleshooting.md#outriggerexpiressoon
+          - exp_labels: { severity: warning, kind: revocation_list }
+            exp_annotations:
+              summary: "Something of the kind revocation_list runs out, by 1970-01-21 00:00:00 +0000 UTC"
+              runbook: docs/reference/troubleshooting.md#outriggerexpiressoon
+          - exp_labels: { severity: warning, kind: invitation }
+            exp_annotations:
+              summary: "Something of the kind invitation runs out, by 1970-01-21 00:00:00 +0000 UTC"
+              runbook: docs/reference/troubleshooting.md#outriggerexpiressoon
+          - exp_labels: { severity: warning, kind: absent_machine }
+            exp_annotations:
+              summary: "Something of the kind absent_machine runs out, by 1970-01-21 00:00:00 +0000 UTC"
+              runbook: docs/reference/troubleshooting.md#outriggerexpiressoon
+      - alertname: OutriggerRootExpires
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: "A root certificate expires in 170d 0h 0m 0s"
+              runbook: docs/reference/troubleshooting.md#outriggerrootexpires
+      - { alertname: OutriggerExpiresSoon, eval_time: 17m, exp_alerts: [] }
+      - { alertname: OutriggerRootExpires, eval_time: 17m, exp_alerts: [] }
+
+  - name: a certificate that no server renews has its own alert
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_expiring_timestamp_seconds{instance="a",kind="identity"}', values: 9000x20 }
+      - { series: 'outrigger_condition{instance="a",condition="certificate-not-renewed",severity="warning"}', values: 1x20 }
+    alert_rule_test:
+      - { alertname: OutriggerExpiresSoon, eval_time: 15m, exp_alerts: [] }
+
+  - name: a wrong clock and a machine that is locked out
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_condition{instance="s",condition="clock-wrong",severity="warning"}', values: 1x20 }
+      - { series: 'outrigger_condition{instance="s",condition="member-locked-out",severity="warning"}', values: 2x20 }
+    alert_rule_test:
+      - alertname: OutriggerSidecarWarning
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: { severity: warning, condition: clock-wrong }
+            exp_annotations:
+              summary: "Sidecars with the condition clock-wrong: 1"
+              runbook: docs/reference/troubleshooting.md#outriggersidecarwarning
+          - exp_labels: { severity: warning, condition: member-locked-out }
+            exp_annotations:
+              summary: "Sidecars with the condition member-locked-out: 1"
+              runbook: docs/reference/troubleshooting.md#outriggersidecarwarning
+
+  - name: one service keeps calling a forgotten one, and another has had a burst of wrong names
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_config_info{instance="web-1",service="web"}', values: 1x20 }
+      - { series: 'outrigger_config_info{instance="web-2",service="web"}', values: 1x20 }
+      - { series: 'outrigger_config_info{instance="pay-1",service="pay"}', values: 1x20 }
+      - { series: 'outrigger_missing_services{instance="web-1"}', values: 1x20 }
+      - { series: 'outrigger_missing_services{instance="web-2"}', values: 1x20 }
+      - { series: 'outrigger_missing_services{instance="pay-1"}', values: 0 3 3 0x17 }
+    alert_rule_test:
+      - { alertname: OutriggerServiceMissing, eval_time: 3m, exp_alerts: [] }
+      - alertname: OutriggerServiceMissing
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: critical, service: web }
+            exp_annotations:
+              summary: "web keeps calling a service that has no instance"
+              runbook: docs/reference/troubleshooting.md#outriggerservicemissing
+
   - name: no server renews two of three certificates
     interval: 1m
     input_series:

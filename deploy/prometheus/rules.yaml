@@ -122,6 +122,19 @@ groups:
           summary: "No caller has a usable endpoint of {{ $labels.service }}"
           runbook: docs/reference/troubleshooting.md#outriggerservicedown
 
+      # Such a service has no series of its own. `for` is longer than the window and one burst of calls together.
+      - alert: OutriggerServiceMissing
+        expr: |
+          count by (service) (
+            (max_over_time(outrigger_missing_services[2m]) > 0)
+            * on (instance) group_left (service) instance_service:outrigger_config:info
+          )
+        for: 4m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.service }} keeps calling a service that has no instance"
+          runbook: docs/reference/troubleshooting.md#outriggerservicemissing
+
   - name: outrigger-sidecars
     rules:
       # The median, because one sidecar may be cut off, and a new one counts from its start.
@@ -136,7 +149,7 @@ groups:
           summary: "Sidecars that have not responded for five minutes: {{ $value }}"
           runbook: docs/reference/troubleshooting.md#outriggersidecarsdown
 
-      # Left out: what OutriggerServiceDown, OutriggerStoreDown and OutriggerSidecarWarning report.
+      # Left out: what OutriggerServiceDown, OutriggerServiceMissing, OutriggerStoreDown and OutriggerSidecarWarning report.
       - alert: OutriggerSidecarError
         expr: |
           count by (condition) (
@@ -158,6 +171,7 @@ groups:
             outrigger_condition{condition=~"application-unreachable|application-unhealthy|pod-not-ready|name-unresolved"} > 0
             or outrigger_condition{condition=~"disk-low|keyspaces-low|store-quota-low|store-few-voters|store-not-started"} > 0
             or outrigger_condition{condition=~"shared-left-out|token-keys-stale|kubernetes-failing|pods-outside-mesh"} > 0
+            or outrigger_condition{condition=~"clock-wrong|member-locked-out"} > 0
             or (
               outrigger_condition{condition=~"store-no-quorum|store-unreachable"} > 0
               unless on () mesh:outrigger_store_staleness_seconds:median > 30
@@ -203,10 +217,12 @@ groups:
           summary: "Sidecars whose certificate is about to expire: {{ $value }}"
           runbook: docs/reference/troubleshooting.md#outriggercertificatesexpire
 
+      # The sidecars decide when it is time. The second part is for those of release 0.5.
       - alert: OutriggerRootExpires
         expr: |
           min(
-            outrigger_tls_certificate_expiry_timestamp_seconds{kind=~"ca|external_ca"} - time()
+            (outrigger_expiring_timestamp_seconds{kind=~"root|intermediate"} > 0) - time()
+            or outrigger_tls_certificate_expiry_timestamp_seconds{kind=~"ca|external_ca"} - time()
               < clamp_max(outrigger_tls_certificate_lifetime_seconds{kind=~"ca|external_ca"} / 10, 30 * 86400)
           )
         for: 10m
@@ -214,6 +230,22 @@ groups:
         annotations:
           summary: "A root certificate expires in {{ $value | humanizeDuration }}"
           runbook: docs/reference/troubleshooting.md#outriggerrootexpires
+
+      # Everything else of which `outrigger status` warns, unless OutriggerCertificatesNotRenewed reports it.
+      - alert: OutriggerExpiresSoon
+        expr: |
+          min by (kind) (
+            outrigger_expiring_timestamp_seconds{kind!~"root|intermediate"} > 0
+            unless (
+              outrigger_expiring_timestamp_seconds{kind="identity"}
+              and on (instance) outrigger_condition{condition="certificate-not-renewed"} > 0
+            )
+          )
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Something of the kind {{ $labels.kind }} runs out, by {{ $value | humanizeTimestamp }}"
+          runbook: docs/reference/troubleshooting.md#outriggerexpiressoon
 
       - alert: OutriggerAuthorityAtRisk
         expr: count(outrigger_ca_copy_behind_seconds > 60 or outrigger_ca_superseded == 1)

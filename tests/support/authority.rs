@@ -149,6 +149,11 @@ impl Authority {
 
     /// Returns a revocation list with `serials` in PEM.
     pub(crate) fn revoke(&self, serials: &[u64]) -> String {
+        self.revoke_until(serials, SystemTime::now() + HOUR)
+    }
+
+    /// The same with a list that is valid until `end`.
+    pub(crate) fn revoke_until(&self, serials: &[u64], end: SystemTime) -> String {
         let hour_ago = SystemTime::now() - HOUR;
         let revoked = |serial: &u64| RevokedCertParams {
             serial_number: SerialNumber::from(*serial),
@@ -158,7 +163,7 @@ impl Authority {
         };
         let params = CertificateRevocationListParams {
             this_update: hour_ago.into(),
-            next_update: (SystemTime::now() + HOUR).into(),
+            next_update: end.into(),
             crl_number: SerialNumber::from(1_u64),
             issuing_distribution_point: None,
             revoked_certs: serials.iter().map(revoked).collect(),

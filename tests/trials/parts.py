@@ -77,6 +77,7 @@ PARTS: dict[str, list[Entry]] = {
     ],
     "mesh": [
         Entry(Lane.OTHERS, "network"),
+        Entry(Lane.CLUSTERS, "true_causes", limit_seconds=900),
         Entry(Lane.OTHERS, "rotation"),
         Entry(Lane.CLUSTERS, "identity"),
         Entry(Lane.CLUSTERS, "joining --timed", limit_seconds=1200),

@@ -77,6 +77,14 @@ pub enum Roots {
     Given(Arc<str>),
 }
 
+impl Roots {
+    /// The validity of the last of the roots that are given as text.
+    pub fn given_validity(&self) -> Option<Validity> {
+        let Self::Given(pem) = self else { return None };
+        Validity::of_bundle(&encoded::certificates(pem.as_bytes()).ok()?)
+    }
+}
+
 /// A client certificate with its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientFiles {

@@ -10,6 +10,7 @@ mod certificate_dir;
 mod crypto;
 pub mod edge;
 mod encoded;
+mod expiring;
 pub mod external;
 mod first_contact;
 pub mod inspect;
@@ -40,6 +41,7 @@ pub use certificate::{CertificateError, CertificateInfo, Disposable, is_signed_b
 pub use certificate_dir::CertificateDir;
 pub use crypto::{RandomError, random_bytes, sha256};
 pub use encoded::{EncodedError, PemPart, certificate_pem, certificates as parse_certificates};
+pub use expiring::Expiring;
 pub use first_contact::FirstContact;
 pub use machine::{MachineKey, MachineKeyError};
 pub use material::{Leaf, Material, MaterialError, NewTrust, PemFiles};

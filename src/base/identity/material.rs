@@ -297,6 +297,11 @@ impl Material {
         validities.chain(issuers).min_by_key(|(_, until)| *until)
     }
 
+    /// The validity of the latest revocation list of each issuer.
+    pub fn lists(&self) -> &[Validity] {
+        &self.trust.list_validities
+    }
+
     /// Whether the root with this fingerprint verifies the leaf certificate at `now`.
     pub fn is_signed_by(&self, root: &Fingerprint, now: SystemTime) -> bool {
         let found = self.trust.roots.iter().find(|one| Fingerprint::of(one.as_ref()) == *root);

@@ -9,7 +9,7 @@ use webpki::{
     RevocationCheckDepth, RevocationOptionsBuilder, UnknownStatusPolicy,
 };
 
-use super::{CertificateError, CertificateInfo, PemPart, names::MachineId};
+use super::{CertificateError, CertificateInfo, PemPart, Validity, names::MachineId};
 use outrigger_types::{Live, SpiffeId, TrustDomain};
 
 /// Role of the certificate's holder.
@@ -69,6 +69,7 @@ pub(crate) struct Trust {
     crls: Vec<CertRevocationList<'static>>,
     /// The same lists in DER.
     lists: Vec<CertificateRevocationListDer<'static>>,
+    pub(super) list_validities: Vec<Validity>,
     /// Hash of roots and lists. If it is equal, the trust within the own domain is equal.
     pub(super) fingerprint: Box<[u8]>,
     /// Federated trust domains, each with its own roots.
@@ -112,8 +113,18 @@ impl Trust {
         }
         let fingerprint = digest.finish().as_ref().into();
         let banned = Arc::new(Live::new(Arc::default()));
-        let lists = crls.to_vec();
-        Ok(Self { domain, roots, anchors, crls: parsed, lists, fingerprint, federated: Vec::new(), banned })
+        let (lists, list_validities) = (crls.to_vec(), Validity::of_lists(crls));
+        Ok(Self {
+            domain,
+            roots,
+            anchors,
+            crls: parsed,
+            lists,
+            list_validities,
+            fingerprint,
+            federated: Vec::new(),
+            banned,
+        })
     }
 
     /// Returns the same with other roots for the own trust domain; `None` if one is invalid.

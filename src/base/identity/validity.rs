@@ -3,10 +3,13 @@
 
 use std::time::{Duration, SystemTime};
 
-use rustls::pki_types::CertificateDer;
-use x509_parser::{certificate::X509Certificate, prelude::FromDer as _};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
+use x509_parser::{
+    certificate::X509Certificate, prelude::FromDer as _, revocation_list::CertificateRevocationList,
+    time::ASN1Time, x509::X509Name,
+};
 
-use super::stamp::Stamp;
+use super::{expiring::Expiring, stamp::Stamp};
 use outrigger_types::{sanitise_char, text_enum};
 
 text_enum! {
@@ -18,6 +21,20 @@ text_enum! {
         Intermediate = "intermediate certificate",
         /// A trust anchor. Sidecars ignore its end; other programs may not.
         Root = "root certificate",
+        /// No certificate. Sidecars ignore its end, but one that has ended lacks the later revocations.
+        RevocationList = "revocation list of",
+    }
+}
+
+impl ChainRole {
+    /// What expires in this place.
+    pub fn kind(self) -> Expiring {
+        match self {
+            Self::Leaf => Expiring::Certificate,
+            Self::Intermediate => Expiring::Intermediate,
+            Self::Root => Expiring::Root,
+            Self::RevocationList => Expiring::RevocationList,
+        }
     }
 }
 
@@ -69,15 +86,29 @@ impl Validity {
         validities.max_by_key(|root| root.not_after)
     }
 
+    /// The validity of each issuer's list that ends last. A list without a `nextUpdate` has no end.
+    pub(super) fn of_lists(lists: &[CertificateRevocationListDer<'_>]) -> Vec<Self> {
+        let lists = lists.iter().filter_map(|der| Some(CertificateRevocationList::from_der(der).ok()?.1));
+        let validities = lists.filter_map(|list| {
+            let period = [list.last_update(), list.next_update()?];
+            Some(Self::of(list.issuer(), period, ChainRole::RevocationList, Duration::ZERO))
+        });
+        let mut all: Vec<Self> = validities.collect();
+        all.sort_by(|one, other| (&one.subject, other.not_after).cmp(&(&other.subject, one.not_after)));
+        all.dedup_by(|later, first| later.subject == first.subject);
+        all
+    }
+
     fn new(certificate: &X509Certificate<'_>, role: ChainRole, min_notice: Duration) -> Self {
         let validity = certificate.validity();
-        let [not_before, not_after] =
-            [validity.not_before, validity.not_after].map(|time| SystemTime::from(time.to_datetime()));
-        let lifetime = not_after.duration_since(not_before).unwrap_or_default();
-        let divisor = if role == ChainRole::Leaf { LEAF_DIVISOR } else { ISSUER_DIVISOR };
-        let notice = (lifetime / divisor).max(min_notice).min(MAX_NOTICE);
-        let subject =
-            certificate.subject().to_string().chars().take(MAX_SUBJECT).map(sanitise_char).collect();
+        Self::of(certificate.subject(), [validity.not_before, validity.not_after], role, min_notice)
+    }
+
+    fn of(name: &X509Name<'_>, period: [ASN1Time; 2], role: ChainRole, min_notice: Duration) -> Self {
+        let [not_before, not_after] = period.map(|time| SystemTime::from(time.to_datetime()));
+        let notice =
+            role.kind().notice(not_after.duration_since(not_before).unwrap_or_default()).max(min_notice);
+        let subject = name.to_string().chars().take(MAX_SUBJECT).map(sanitise_char).collect();
         let warn_from = not_after.checked_sub(notice).unwrap_or(not_before);
         Self { role, subject, not_before, not_after, warn_from }
     }
@@ -105,10 +136,4 @@ fn issuer_among(certificate: &X509Certificate<'_>, others: &[X509Certificate<'_>
     issuers.max_by_key(|at| others[*at].validity().not_after.timestamp())
 }
 
-/// Automatic renewals happen with about a third of the lifetime left; at a fifth, one has failed.
-const LEAF_DIVISOR: u32 = 5;
-/// As the alert `OutriggerRootExpires`.
-const ISSUER_DIVISOR: u32 = 10;
-/// A certificate for ten years must not be reported for two of them.
-const MAX_NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
 const MAX_SUBJECT: usize = 200;

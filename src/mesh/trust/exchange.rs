@@ -14,7 +14,10 @@ use crate::{
     handle::{Standing, Trust},
     signed::Signed,
 };
-use outrigger_identity::{TlsRefusal, ca::Fingerprint};
+use outrigger_identity::{
+    TlsRefusal,
+    ca::{Fingerprint, Stamp},
+};
 use outrigger_net::{
     self as net,
     tls::{self, Hello, TlsError, Unverified},
@@ -57,6 +60,9 @@ pub struct Message {
     proofs: Vec<Fingerprint>,
     /// The answer to that.
     keys: Vec<String>,
+    /// The sender's clock in seconds since 1970, and whether it has found that to be wrong. Missing from release 0.5.
+    time: Option<u64>,
+    doubts_clock: bool,
 }
 
 impl Trust {
@@ -164,7 +170,12 @@ impl<'t> Exchange<'t> {
 
     async fn send(&mut self) -> io::Result<()> {
         let held = self.trust.held();
-        let mut message = Message { digest: format!("{:016x}", held.digest), ..Message::default() };
+        let mut message = Message {
+            digest: format!("{:016x}", held.digest),
+            time: Some(Stamp::from(clock::wall()).unix()),
+            doubts_clock: self.trust.verdict().own_clock.is_some(),
+            ..Message::default()
+        };
         if let Some((received, standing)) = self.received.as_ref().zip(self.standing.as_ref()) {
             if received.digest != message.digest && !std::mem::replace(&mut self.has_sent_versions, true) {
                 message.versions = held.to_list();
@@ -206,6 +217,10 @@ impl<'t> Exchange<'t> {
         }
         if self.has_asked_for_keys && !message.keys.is_empty() {
             self.trust.receive_keys(message.keys.iter().take(MAX_KEYS).map(|key| Secret::new(key)).collect());
+        }
+        if let Some(standing) = &self.standing {
+            let time = message.time.map(Stamp::from_unix);
+            self.trust.note_meeting(&standing.certificate, time, message.doubts_clock);
         }
         self.received = Some(message);
         Ok(())

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use crate::{
     core::{
         keys,
+        meetings::{Meetings, Now, Peer, Verdict},
         record::Record,
         versions::{Version as _, Versions},
     },
@@ -22,7 +23,7 @@ use crate::{
 };
 use outrigger_identity::{
     Banned, CertificateDer, CertificateInfo, CertificateStatus, MeshTls, UnverifiedTls,
-    ca::{Fingerprint, NodeName},
+    ca::{Fingerprint, MachineId, NodeName, Stamp},
     once_valid,
 };
 use outrigger_rt::clock;
@@ -79,6 +80,7 @@ struct Shared {
     hears_nobody: AtomicBool,
     offered_keys: Mutex<Vec<Secret>>,
     has_asked: watch::Sender<bool>,
+    meetings: Mutex<Meetings>,
 }
 
 impl Trust {
@@ -101,6 +103,7 @@ impl Trust {
             hears_nobody: AtomicBool::new(false),
             offered_keys: Mutex::default(),
             has_asked: watch::Sender::new(false),
+            meetings: Mutex::default(),
         }))
     }
 
@@ -198,6 +201,40 @@ impl Trust {
         let all = held.record().roots.keys().filter_map(|root| root_certificate(held.record(), *root));
         let certificate = once_valid(chain, all.collect(), mesh.domain(), now)?;
         Some(Standing { certificate, is_root_trusted: false, is_valid: false })
+    }
+
+    /// What recent exchanges have shown about clocks and expired certificates.
+    pub fn verdict(&self) -> Verdict {
+        let is_server = self.is_server(self.mesh().and_then(|mesh| mesh.material().leaf.info.machine));
+        self.0.meetings.lock().unwrap_or_else(PoisonError::into_inner).verdict(is_server, both_clocks())
+    }
+
+    /// Notes an exchange with the holder of `certificate`, whose clock shows `time`.
+    pub(crate) fn note_meeting(
+        &self,
+        certificate: &CertificateInfo,
+        time: Option<Stamp>,
+        doubts_clock: bool,
+    ) {
+        let Some((node, service)) = certificate.node.as_ref().zip(certificate.id.service()) else { return };
+        let own = self.mesh().and_then(|mesh| mesh.material().leaf.info.machine);
+        if self.held().bans(certificate) || (own.is_some() && own == certificate.machine) {
+            return;
+        }
+        let peer = Peer {
+            machine: certificate.machine,
+            node: node.to_string(),
+            service: service.to_owned(),
+            is_server: self.is_server(certificate.machine),
+            not_after: certificate.disposable.is_none().then(|| certificate.not_after.into()),
+            time,
+            doubts_clock,
+        };
+        self.0.meetings.lock().unwrap_or_else(PoisonError::into_inner).note(peer, both_clocks());
+    }
+
+    fn is_server(&self, machine: Option<MachineId>) -> bool {
+        machine.is_some_and(|machine| self.held().record().servers.contains_key(&machine))
     }
 
     /// The gossip keys of this member, and their changes.
@@ -338,3 +375,8 @@ impl Held {
 
 /// A sidecar that was away for long learns of many removals at once.
 const MAX_LOGGED: usize = 10;
+
+/// Reads the clocks of this machine.
+pub fn both_clocks() -> Now {
+    Now { wall: clock::wall().into(), mono: clock::now() }
+}

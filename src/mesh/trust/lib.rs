@@ -15,7 +15,7 @@ mod tests;
 pub use self::{
     exchange::{ExchangeError, Message},
     gossip_keys::GossipKeys,
-    handle::{Held, Roots, Standing, Trust},
+    handle::{Held, Roots, Standing, Trust, both_clocks},
     lineage::Lineage,
     signed::{Signed, read_file, write_file},
 };

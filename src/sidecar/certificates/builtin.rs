@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use super::{CertificateReporter, NoCertificate, hosted::Hosted, signer::LACKS_ROOT};
 use outrigger_authority::{
     CaService, CertificateRequest, CertificateSource, Credential, IssuedCertificate, ServerList,
-    ServiceError, ServiceParams,
+    ServiceError, ServiceParams, SourceError,
     joining::{LOOKUP_TIMEOUT, resolve},
 };
 use outrigger_identity::{
@@ -318,12 +318,17 @@ impl CertificateFetcher {
             return Err(Failure::Refused(BANNED.to_owned()));
         }
         let source = self.remote().await.map_err(Failure::Other)?;
-        source.certificate(Credential::Machine(&mesh.material()), request).await.map_err(|error| {
-            if error.is_refused() && mesh.material().leaf.info.disposable.is_some() {
+        let result = source.certificate(Credential::Machine(&mesh.material()), request).await;
+        let is_disposable = mesh.material().leaf.info.disposable.is_some();
+        self.reporter
+            .problem
+            .note_refusal(!is_disposable && result.as_ref().is_err_and(SourceError::is_refused));
+        result.map_err(|error| {
+            if error.is_refused() && is_disposable {
                 Failure::Refused(format!("{error}; {ENDED}"))
             } else if error.is_refused() {
                 Failure::Refused(format!(
-                    "{error}; this machine may have been off for longer than `mtls.ca.renew_after_expiry` of the servers. If that \
+                    "{error}; its certificate may have expired longer ago than `mtls.ca.renew_after_expiry` of the servers. If that \
                      lasts, run the line of `outrigger invite` here, or set `token_file`"
                 ))
             } else {

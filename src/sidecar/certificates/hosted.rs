@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 
 use super::{
     announcement::{self, Announcement},
-    copy,
+    copy, deadlines,
     machines::MachineList,
     removal::is_running,
     replica::{BATCH, Replica, with_authority},
@@ -85,7 +85,11 @@ impl Hosted {
             .map(|replica| Arc::new(Tasks::new(replica.store.clone(), Arc::clone(&authority))));
         if let Some(tasks) = &tasks {
             orders.task_reviewer.get_or_init(|| Arc::clone(tasks) as _);
+            let following = Arc::clone(tasks).follow_roots(Arc::clone(&process.state));
+            process.spawn_until(Phase::Stopped, "roots of issuers", following);
         }
+        let following = deadlines::follow(Arc::clone(&authority), Arc::clone(&process.state));
+        process.spawn_until(Phase::Stopped, "deadlines", following);
         if replica.is_none() {
             copy::start(Arc::clone(&authority), store, process);
         }

@@ -25,6 +25,7 @@ use outrigger_types::text_enum;
 pub struct LastProblem {
     last: Arc<Mutex<Option<(SystemTime, String)>>>,
     blocks_renewal: Arc<AtomicBool>,
+    is_refused: Arc<AtomicBool>,
 }
 
 impl LastProblem {
@@ -56,6 +57,15 @@ impl LastProblem {
     /// Whether the built-in authority cannot be reached, or refuses to renew the certificate.
     pub fn blocks_renewal(&self) -> bool {
         self.blocks_renewal.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn note_refusal(&self, is_refused: bool) {
+        self.is_refused.store(is_refused, Ordering::Relaxed);
+    }
+
+    /// Whether a server has refused the last renewal, although this lasting machine has shown its key.
+    pub fn is_refused(&self) -> bool {
+        self.blocks_renewal() && self.is_refused.load(Ordering::Relaxed)
     }
 
     fn to_document(&self) -> Option<RenewalProblem> {

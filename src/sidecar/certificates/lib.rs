@@ -9,7 +9,9 @@ mod admin_handlers;
 mod agent;
 mod announcement;
 mod builtin;
+mod clocks;
 mod copy;
+mod deadlines;
 pub mod files;
 mod hosted;
 pub mod identity;
@@ -42,6 +44,7 @@ use outrigger_authority::backoff;
 use outrigger_identity::{CertificateInfo, IdentityParams, IdentitySource, Material, MeshTls};
 use outrigger_membership as membership;
 use outrigger_process::state::Process;
+use outrigger_rt::Phase;
 use outrigger_telemetry::metrics::CertificateMetrics;
 use outrigger_types::{Live, short_duration};
 
@@ -202,6 +205,9 @@ pub async fn start(
             server_list = Some(fetcher.server_list.subscribe());
             let renewer = fetcher.start(waiting).await?;
             let mesh = Arc::clone(&renewer.mesh);
+            if let Some(trust) = trust.clone() {
+                process.spawn_until(Phase::Stopped, "clocks", clocks::compare(trust, problem.clone()));
+            }
             process.tasks.spawn("certificates", renewer.run(drain, requests));
             mesh
         }

@@ -13,8 +13,9 @@ use outrigger_config::Record;
 use outrigger_identity::{
     ca::Authority,
     jwt::Token,
-    tasks::{Mismatch, TaskEntry, TaskIssuer, choose},
+    tasks::{KeyPlace, Mismatch, TaskEntry, TaskIssuer, choose},
 };
+use outrigger_process::state::ProcessState;
 use outrigger_store::{Level, Readable as _, Scan, Store, StoreError};
 use outrigger_store_core::key::Key;
 use outrigger_types::{Claims, Live, RecordKind};
@@ -39,6 +40,21 @@ impl Tasks {
     /// Tells the authority which entries exist, by this server's own replica. After a failure it keeps those that it knows.
     pub(super) async fn refresh(&self) {
         let _ = self.read(Level::Eventual).await;
+    }
+
+    /// Keeps the ends of the roots in the entries where the status finds them. Never returns.
+    pub(super) async fn follow_roots(self: Arc<Self>, state: Arc<ProcessState>) {
+        loop {
+            if let Ok(entries) = self.read(Level::Eventual).await {
+                let roots = entries.iter().filter_map(|entry| {
+                    let (KeyPlace::Discovery(url) | KeyPlace::Direct(url)) = &entry.issuer.keys;
+                    Some((format!("tasks.{}.ca", entry.name), url.tls.as_ref()?.roots.given_validity()?))
+                });
+                let roots: Arc<[_]> = roots.collect();
+                state.update(|running| running.issuer_roots = roots);
+            }
+            tokio::time::sleep(ROOTS_INTERVAL).await;
+        }
     }
 
     /// Returns the valid entries, by name.
@@ -197,4 +213,6 @@ fn rejected(error: String, hint: &str) -> TaskRefusal {
 const SIGNED_JWT: &str = "it must be a JWT that is signed with RSA, ECDSA or Ed25519";
 /// With the waits for the issuer and for the certificate, this mostly fits into the limit of a request.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A warning ends this soon after its entry is corrected.
+const ROOTS_INTERVAL: Duration = Duration::from_secs(10);
 const PAGE: usize = 500;

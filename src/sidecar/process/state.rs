@@ -13,7 +13,7 @@ use tokio::sync::{Notify, watch};
 use super::{changes::Change, records::SharedView, tenants::Tenants};
 use outrigger_api::sidecar::ScrapeTarget;
 use outrigger_config::Config;
-use outrigger_identity::Validity;
+use outrigger_identity::{Validity, ca::Deadline};
 use outrigger_journal::Journal;
 use outrigger_rt::{Drain, DrainWatch, Phase, Spawner, Tasks, clock};
 use outrigger_snapshot::{Clients, StartupGate, recent_requests::RecentRequests};
@@ -130,6 +130,10 @@ pub struct Running {
     pub absent_targets: Option<Arc<[ScrapeTarget]>>,
     /// The certificate files for TLS with parties outside of the mesh.
     pub certificate_files: Arc<[CertificateFiles]>,
+    /// The roots in the entries for tasks, each with its key. Only servers know them.
+    pub issuer_roots: Arc<[(String, Validity)]>,
+    /// Of invitations and absent machines. Only servers know them.
+    pub deadlines: Arc<[Deadline]>,
     /// The shared configuration.
     pub shared: Arc<SharedView>,
     /// The latest changes that concern this sidecar, the newest first.
@@ -238,6 +242,8 @@ impl ProcessState {
             absent_machines: Arc::default(),
             absent_targets: None,
             certificate_files: Arc::default(),
+            issuer_roots: Arc::default(),
+            deadlines: Arc::default(),
             shared: Arc::new(shared),
             changes: Arc::default(),
         };

@@ -15,11 +15,13 @@ use crate::{
         Sidecar,
         authority::{Authority, CertDir, CertSpec, Credentials, HOUR},
         eventually,
+        machine::Machine,
         sidecar::{Directory, free_address, run, with},
     },
 };
 
 const EXPIRY: &str = "outrigger_tls_certificate_expiry_timestamp_seconds";
+const EXPIRING: &str = "outrigger_expiring_timestamp_seconds";
 const SOON: Duration = Duration::from_secs(600);
 
 /// A certificate for 30 days, with an intermediate that ends at `end`.
@@ -125,6 +127,40 @@ async fn the_ends_of_chains_and_roots_for_the_outside_are_reported() {
     edge.put(&chain(SystemTime::now() - HOUR));
     let (condition, _) = until_condition(&sidecar, "certificate-file-expired").await;
     assert_eq!(condition["subject"], "listeners.outbound.tls CN=short");
+}
+
+#[tokio::test]
+async fn a_revocation_list_warns_until_a_fresh_one_is_beside_it() {
+    let (root, end) = (long_root(), SystemTime::now() + SOON / 2);
+    let files = CertDir::for_service(&root, "api");
+    files.revoke(&root.revoke_until(&[], end));
+    let sidecar = Sidecar::start(api_config(&files)).await;
+    let (condition, _) = until_condition(&sidecar, "certificate-expiring").await;
+    assert!(condition["text"].as_str().unwrap().contains("the revocation list of `CN=root`"), "{condition}");
+    let first_end = async || sidecar.metric(EXPIRING, &["kind=\"revocation_list\""]).await.to_string();
+    let seconds = end.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs().to_string();
+    eventually("the metric has the end", async || (first_end().await == seconds).then_some(())).await;
+
+    files.revoke(&(root.revoke_until(&[], end) + &root.revoke(&[])));
+    eventually("the warning ends", async || (first_end().await == "0").then_some(())).await;
+    assert_eq!(subjects(&sidecar, "certificate-expiring").await, [""; 0]);
+}
+
+#[tokio::test]
+async fn an_invitation_warns_when_its_uses_run_out_until_the_group_has_another() {
+    let server = Machine::init("s1", &[]).await;
+    let invitation = ["web", "--uses", "10", "--ttl", "90d"];
+    let (token, address) = (server.invite(&invitation).await, server.address(15012).to_string());
+    for number in 0..8 {
+        Machine::empty(&format!("web-{number}")).set_up(&["join", &address, "--token", &token], &[]).await;
+    }
+    let text = eventually("the server warns", async || server.condition("invitation-expiring").await).await;
+    assert!(text.contains("for `web` has 2 of its 10 uses left"), "{text}");
+    server.invite(&invitation).await;
+    eventually("the warning ends", async || {
+        server.condition("invitation-expiring").await.is_none().then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

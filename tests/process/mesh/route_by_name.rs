@@ -138,6 +138,8 @@ async fn status_names_a_called_service_of_which_no_instance_was_ever_known() {
             .collect::<Vec<_>>()
     };
     assert_eq!(unknown().await, ["pay", "shop"]);
+    let counted = async || caller.web.metric("outrigger_missing_services", &[]).await.to_string() == "2";
+    eventually("the alert can see both", async || counted().await.then_some(())).await;
     let causes = caller.web.admin_json("/v1/mesh/status").await["causes"].to_string();
     assert!(
         causes.contains("`shop` has no endpoints") && causes.contains("`pay` has no endpoints"),

@@ -33,6 +33,7 @@ use super::{
     Mode, Stamp, crl,
     error::CaError,
     files::{self, Lock, file_error},
+    retention::forget_tokens,
     root,
     seal::{Keys, MasterKey},
     state::{CaState, Crl, Root},
@@ -248,6 +249,7 @@ impl Authority {
         let mut state = before.clone();
         let value = mutate(&mut state)?;
         state.prune(now, before.latest(), self.terms().renew_after_expiry);
+        forget_tokens(&mut state.tokens, now.min(before.latest()));
         let state = self.commit(Some(&before), state, now)?;
         Ok((value, state))
     }

@@ -44,8 +44,9 @@ impl Authority {
         let listed = state.leaves.iter().filter(is_listed);
         let latest = state.latest_of_machines();
         let machines = latest.iter().filter_map(|(machine, leaf)| Some((*machine, leaf.revoked?)));
-        let tokens = state.tokens.iter().filter(|token| token.revoked_at.is_some());
-        let used = state.tokens.iter().filter(|token| token.spent_at.is_some());
+        let current = || state.tokens.iter().filter(|token| token.is_listed(now));
+        let tokens = current().filter(|token| token.revoked_at.is_some());
+        let used = current().filter(|token| token.spent_at.is_some());
         let roots = state.roots.iter();
         Ok(Decisions {
             roots: roots.map(|root| (root.generation, root.fingerprint, root.certificate.clone())).collect(),

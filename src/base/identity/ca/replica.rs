@@ -145,7 +145,7 @@ impl Authority {
             compare(self.leaf_record(leaf)?, leaf.not_after.plus(retention));
         }
         for token in &state.tokens {
-            compare(self.token_record(token)?, token.expires_at);
+            compare(self.token_record(token)?, token.remembered_until());
         }
         drop(self.forgotten.swap(Arc::new(forgotten)));
         Ok(Merged { put, remove: rest.into_keys().map(str::to_owned).collect(), digest: digest(&state)? })

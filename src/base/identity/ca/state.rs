@@ -309,7 +309,6 @@ impl CaState {
             (leaf.not_after > kept_since && generations.contains(&leaf.root))
                 || renewable.contains(&leaf.serial)
         });
-        self.tokens.retain(|token| token.expires_at > kept_since);
         if self.leaves.len() > PRUNE_THRESHOLD {
             self.leaves.retain(|leaf| leaf.not_after > now || leaf.revoked.is_some());
         }

@@ -769,6 +769,26 @@ fn a_rotation_waits_until_peers_confirm_the_new_root_and_certificate() {
 }
 
 #[test]
+fn an_invitation_is_called_expired_for_a_year_but_is_neither_listed_nor_in_the_record() {
+    let dir = CaDirectory::new();
+    let authority = dir.init();
+    let terms = Invitation { uses: 1, used: 0, is_server: false, is_disposable: false };
+    let (token, _) = authority.invite(&identity("api"), terms, HOUR, start()).unwrap();
+    let (revoked, _) = authority.invite(&identity("api"), terms, HOUR, start()).unwrap();
+    authority.remove_token(revoked.id(), start()).unwrap();
+    let request = KeyRequest::new(&identity("api")).unwrap().request;
+    for (days, expected) in [(4, TokenError::Expired), (360, TokenError::Expired), (370, TokenError::Unknown)]
+    {
+        let now = start() + days * DAY;
+        (0..2).for_each(|_| drop(authority.create_token(&identity("web"), HOUR, now).unwrap()));
+        let refusal = authority.join(&request, &token, None, None, now).unwrap_err();
+        assert!(matches!(refusal, CaError::Token(error) if error == expected), "{days}: {refusal}");
+        assert_eq!(authority.token_states(now).unwrap().len(), 2);
+        assert_eq!(authority.decisions(now).unwrap().tokens, []);
+    }
+}
+
+#[test]
 fn records_are_pruned_a_day_after_they_expire() {
     let dir = CaDirectory::new();
     let authority = dir.init();

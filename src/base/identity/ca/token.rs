@@ -79,7 +79,7 @@ impl Token {
     }
 
     /// Its state in a word, while tokens count from the root of the generation `oldest_pin` on.
-    fn state(&self, oldest_pin: u32, now: Stamp) -> &'static str {
+    pub(super) fn state(&self, oldest_pin: u32, now: Stamp) -> &'static str {
         match (self.revoked_at, self.spent_at) {
             (Some(_), _) => "revoked",
             (None, Some(_)) => "used",
@@ -162,7 +162,7 @@ impl Authority {
         Ok(created)
     }
 
-    /// Returns the tokens, including those that expired within the last day.
+    /// Returns the tokens, including those that have expired and are still remembered.
     ///
     /// # Errors
     /// As [`Authority::open`].
@@ -171,14 +171,15 @@ impl Authority {
     }
 
     /// Like [`Authority::tokens`], each with its state: `usable`, `used`, `revoked`, `expired`, or `outdated` after a
-    /// rotation of the root by release 0.5.
+    /// rotation of the root by release 0.5. Those that expired long ago are left out.
     ///
     /// # Errors
     /// As [`Authority::open`].
     pub fn token_states(&self, now: SystemTime) -> Result<Vec<(&'static str, Token)>, CaError> {
         let state = self.state()?;
         let oldest_pin = state.oldest_pin();
-        Ok(state.tokens.into_iter().map(|token| (token.state(oldest_pin, now.into()), token)).collect())
+        let listed = state.tokens.into_iter().filter(|token| token.is_listed(now.into()));
+        Ok(listed.map(|token| (token.state(oldest_pin, now.into()), token)).collect())
     }
 
     /// Makes a token unusable. Returns whether it existed.

@@ -22,6 +22,10 @@ families! {
          sidecars; quarantined: invalid here, and skipped";
     CONDITION: Gauge = "outrigger_condition",
         "Number of objects with this condition in `outrigger status`; severity is error, warning or note";
+    EXPIRING: Gauge = "outrigger_expiring_timestamp_seconds",
+        "Unix time of the first end among the things of this kind of which `outrigger status` warns; 0 or missing if there are none";
+    MISSING_SERVICES: Gauge = "outrigger_missing_services",
+        "Services that the application calls by name, and of which the mesh knows no instance, not even a stopped one";
     DNS_LOOKUPS: Counter = "outrigger_dns_lookups_total", "DNS lookups of service names, by result.";
     ADMIN_REQUESTS: Counter = "outrigger_admin_requests_total",
         "Requests to the admin API, by result. unauthenticated: token missing or wrong; refused: rejected \
@@ -155,6 +159,16 @@ impl ConditionMetrics {
     /// Sets the number of objects with `condition`, which has this severity; 0 if there are none.
     pub fn set_count(&self, condition: &'static str, severity: &'static str, count: usize) {
         self.0.gauge(&CONDITION, &[("condition", condition), ("severity", severity)]).set(count as f64);
+    }
+
+    /// Sets the first `end`, in seconds since 1970, among the things of this `kind` that have a warning.
+    pub fn set_expiring(&self, kind: &'static str, end: Option<u64>) {
+        self.0.gauge(&EXPIRING, &[("kind", kind)]).set(end.unwrap_or(0) as f64);
+    }
+
+    /// Sets the number of called services that the mesh does not know.
+    pub fn set_missing_services(&self, count: usize) {
+        self.0.gauge(&MISSING_SERVICES, &[]).set(count as f64);
     }
 }
 

@@ -23,8 +23,8 @@ use crate::{
 use outrigger_identity::{CertificateStatus, ca::Stamp};
 use outrigger_rt::clock;
 use outrigger_trust::{
-    GossipKeys, Held, Trust,
-    core::{keys, record::Removal},
+    GossipKeys, Held, Trust, both_clocks,
+    core::{keys, meetings::Now, record::Removal},
 };
 use outrigger_types::{Backoff, Mono, Secret, TRUST_TAG};
 
@@ -47,6 +47,7 @@ pub(super) struct TrustSync {
     search: NextAttempt,
     /// Since when the key that this node encrypts with is retired.
     stranded_since: Option<Mono>,
+    last_tick: Now,
 }
 
 impl TrustSync {
@@ -63,6 +64,7 @@ impl TrustSync {
             told_servers: BTreeMap::new(),
             search: NextAttempt { at: clock::now().after(SEARCH_BACKOFF.first), failures: 0 },
             stranded_since: None,
+            last_tick: both_clocks(),
         }
     }
 
@@ -125,6 +127,11 @@ impl Driver {
         }
         if self.trust_sync.spreading > 0 {
             self.spread_digest();
+        }
+        let tick = both_clocks();
+        // The only server has nobody else with whom to compare its clock.
+        if tick.has_jumped_since(std::mem::replace(&mut self.trust_sync.last_tick, tick)) {
+            self.ask_witnesses();
         }
         // A member that reaches only one other hears only that one.
         if self.trust_sync.next_hint <= now {
@@ -226,6 +233,11 @@ impl Driver {
         self.dirty = true;
         self.trust_sync.spreading = SPREADING_TICKS;
         self.spread_digest();
+        self.ask_witnesses();
+    }
+
+    /// On a server, exchanges the record with some members.
+    fn ask_witnesses(&mut self) {
         if self.machine.own_record().facts.is_server() {
             for address in self.peer_sync.rng.choose_multiple(self.machine.live_addresses(), WITNESSES) {
                 self.exchange(address);

@@ -1,6 +1,7 @@
 //! The decisions about trust, as pure code. The time is an argument, and signatures are checked by the caller.
 
 pub mod keys;
+pub mod meetings;
 pub mod record;
 #[cfg(test)]
 mod simulation;

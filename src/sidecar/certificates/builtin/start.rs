@@ -5,12 +5,12 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{net::TcpListener, task::JoinSet};
 
 use super::{CertificateFetcher, renewal::CertificateRenewal};
-use crate::NoCertificate;
+use crate::{NoCertificate, clocks};
 use outrigger_authority::backoff;
 use outrigger_identity::{Material, MaterialError, MeshTls, PemFiles};
 use outrigger_net::{Stream, tls::Hello};
 use outrigger_rt::clock;
-use outrigger_trust::Trust;
+use outrigger_trust::{Trust, core::meetings::URGENT_COMPARE_INTERVAL};
 use outrigger_types::{Live, Mono};
 
 impl CertificateFetcher {
@@ -37,7 +37,7 @@ impl CertificateFetcher {
         let others = self.read_federated_roots().await.map_err(NoCertificate)?;
         let with_others = |files: PemFiles| PemFiles { federated: others.clone(), ..files };
         let mut failures = 0;
-        let mut next_attempt = Mono::ZERO;
+        let (mut next_attempt, mut next_meeting) = (Mono::ZERO, Mono::ZERO);
         // A new certificate that is not valid yet. Asking for more would only use up the token.
         let mut early: Option<PemFiles> = None;
         loop {
@@ -48,7 +48,11 @@ impl CertificateFetcher {
             let mut former = None;
             let (clock_problem, unusable) = match known {
                 Ok(Some((Ok(material), files))) => return Ok((files, material)),
-                Ok(Some((Err(error @ MaterialError::NotYetValid(_)), _))) => {
+                Ok(Some((Err(error @ MaterialError::NotYetValid(_)), files))) => {
+                    if clock::now() >= next_meeting && self.use_former(&files).await.is_some() {
+                        clocks::meet_servers(&self.trust).await;
+                        next_meeting = clock::now().after(URGENT_COMPARE_INTERVAL);
+                    }
                     (Some(error.to_string()), String::new())
                 }
                 Ok(Some((Err(error), files))) => {
@@ -79,11 +83,14 @@ impl CertificateFetcher {
                 failures += 1;
                 next_attempt = clock::now().after(backoff(failures, self.rng.f64()));
             }
+            let cause = clocks::diagnosis(&self.trust);
             if let Some(why) = clock_problem {
-                self.reporter.wait_for_clock(&why, waiting).await;
+                self.reporter.wait_for_clock(&(cause + &why), waiting).await;
             } else {
                 let failures = self.counted_failures(failures, former.as_deref());
-                self.reporter.back_off(obstacle + &unusable, waiting, failures, self.rng.f64()).await;
+                self.reporter
+                    .back_off(cause + &obstacle + &unusable, waiting, failures, self.rng.f64())
+                    .await;
             }
         }
     }

@@ -48,7 +48,7 @@ pub(crate) struct Entry {
     pub(crate) record: Record,
     /// The fixed part of its message. `{}` stands for the subject.
     pub(super) text: &'static str,
-    /// `NODE` stands for the instance, and `SERVICE` for the called service.
+    /// `NODE` stands for the instance, and `SERVICE` for the called service, or else for that of the instance.
     pub(super) remedy: &'static str,
 }
 
@@ -209,6 +209,10 @@ catalogue! {
             "check the collector and `telemetry.tracing.export`; requests are not affected";
     }
     "Certificates and tokens" {
+        /// The clock of a machine [differs from that of the mesh](certificates.md#wrong-clocks) by more than four minutes. The
+        /// machine and the servers report it.
+        ClockWrong = "clock-wrong", Warning, [], Logged, "",
+            "correct the clock of NODE (`timedatectl set-ntp true`); its sidecar then recovers by itself";
         /// The sidecar's certificate, or an intermediate certificate in its chain, has expired or is not valid yet. The condition also
         /// appears when the SPIFFE agent withdraws the sidecar's identity.
         CertificateInvalid = "certificate-invalid", Error, [Inbound, Outbound, Shared], Counted, "",
@@ -222,11 +226,14 @@ catalogue! {
         /// configuration key.
         CertificateFileExpired = "certificate-file-expired", Error, [], Logged, "",
             "write new files; they are used without a restart";
-        /// A certificate, an intermediate certificate or a root [expires soon](certificates.md#when-certificates-end), and has not been
-        /// replaced.
+        /// A certificate, an intermediate certificate, a root or a revocation list [expires soon](certificates.md#what-expires), and
+        /// has not been replaced.
         CertificateExpiring = "certificate-expiring", Warning, [], Logged, "the certificate was not renewed",
             "renew it with `outrigger cert renew`, or write new files; for a root of the built-in authority, run `outrigger ca \
              rotate`";
+        /// On a server: the invitation of a group of machines [expires soon or runs out of uses](certificates.md#what-expires), or has
+        /// just done so.
+        InvitationExpiring = "invitation-expiring", Warning, [], Logged, "", "";
         /// No server of the built-in authority renews the certificate. The message counts down to [its
         /// expiry](certificates.md#without-servers).
         CertificateNotRenewed = "certificate-not-renewed", Warning, [], Logged, "no server renews the certificate",
@@ -255,7 +262,8 @@ catalogue! {
     }
     "Services that the application calls" {
         /// A service has no endpoints: its DNS name does not resolve, or no member provides it. [A
-        /// name](mesh.md#call-a-service-by-its-name) that no shared rule or rate limit mentions counts from the third call. With
+        /// name](mesh.md#call-a-service-by-its-name) that this sidecar has never reached, and that no shared rule or rate limit
+        /// mentions, counts from the third call. With
         /// `wait_for_instance`, having none is no problem until a request waits.
         ServiceUnknown = "service-unknown", Error, [Outbound], Logged, "",
             "start the service, or correct its name; `outrigger members` lists the members";
@@ -325,8 +333,8 @@ catalogue! {
         MeshNotJoined = "mesh-not-joined", Error, [Outbound, Shared], Counted, "this sidecar cannot join its mesh: ",
             "change `mesh.node` if the name is taken; otherwise compare `join`, `cluster` and the gossip key in `mesh` with a sidecar \
              that has joined, and check that others reach this one at `mesh.advertise`";
-        /// Most other members became unreachable at once. While this sidecar still reaches another machine, `status --all` names the
-        /// lost members instead.
+        /// Most other members became unreachable at once, and this sidecar does not reach most servers. While it still reaches another
+        /// machine, `status --all` names the lost members instead.
         MeshCutOff = "mesh-cut-off", Error, [Outbound], Counted,
             "most other members became unreachable at once: they have failed, or this sidecar is cut off from them",
             "`outrigger members` lists them; if they run, check the network and firewalls (UDP and TCP on the port of `mesh.bind`)";
@@ -338,6 +346,13 @@ catalogue! {
         /// TCP sends at least 10 % of its recent segments to a live member again, or only small packets arrive there.
         LinkLossy = "link-lossy", Warning, [], Logged, "",
             "check the network between these machines, for example with `ping` and `ip -s link`";
+        /// On a server: a sidecar runs, but its certificate has expired and [is not renewed](certificates.md#machines-that-return).
+        MemberLockedOut = "member-locked-out", Warning, [], Logged, "runs, but is locked out",
+            "run `outrigger invite SERVICE` on a server, and the line that it prints on NODE; then restart the sidecar there";
+        /// On a server: an absent machine will soon need a new invitation [to return](certificates.md#machines-that-return).
+        MemberExpiring = "member-expiring", Warning, [], Logged, "",
+            "start the sidecar of NODE before then; if it is gone for good, run `outrigger members remove NODE` on a server that \
+             has the operator token";
         /// Only in `status --all`: a member does not answer. Five minutes after its death this becomes a note, unless `member-absent`
         /// holds. A dead disposable member is named only if it explains another problem.
         MemberSilent = "member-silent", Warning, [], Unrecorded, "the sidecar does not answer: ", FIND_MEMBER;

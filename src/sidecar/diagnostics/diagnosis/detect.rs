@@ -31,6 +31,12 @@ pub(super) fn at_sidecar(seen: &Observations) -> Vec<Finding<'_>> {
     found.all
 }
 
+pub(super) fn expiring(seen: &Observations) -> Vec<Finding<'_>> {
+    let mut found = Findings { seen, all: Vec::new() };
+    sidecar::expiries(&mut found);
+    found.all
+}
+
 pub(super) fn in_mesh(survey: &Survey) -> Vec<Finding<'_>> {
     let mut all = Vec::new();
     for seen in &survey.members {

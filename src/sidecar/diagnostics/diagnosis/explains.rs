@@ -98,6 +98,18 @@ pub(super) static RULES: &[Rule] = &[
     Rule(at(Observer, &[CaptureMissing, CaptureIncomplete]).when(limits_capture), Explains, at(Observer, &[HostsUnchecked])),
     Rule(at(Observer, &[HostsDenied]), Explains, at(Observer, &[ApplicationFailing, CallersAffected])),
 
+    // Machines that run, but fail their handshakes.
+    Rule(at(Instance, &[MemberLockedOut]), Voids, at(Instance, &[MemberExpiring])),
+    Rule(at(Instance, &[ClockWrong]), Explains, at(Instance, &[CertificateInvalid])),
+    Rule(at(Instance, &[ClockWrong]), Explains, at(Instance, RENEWAL).when(is_own_certificate)),
+    Rule(at(Instance, &[ClockWrong, MemberLockedOut]).when(fails_handshakes), Explains, at(Instance, UNPROVED)),
+    Rule(at(Instance, &[ClockWrong, MemberLockedOut]).when(fails_handshakes), Explains, at(Instance, ENDPOINT)),
+    Rule(at(Provider, &[ClockWrong, MemberLockedOut]).when(fails_handshakes), Explains, at(Called, CALLS).when(may_come_from_callee)),
+    Rule(at(Instance, &[ClockWrong]).when(fails_handshakes), Explains, at(Observer, UNPROVED)),
+    Rule(at(Instance, &[ClockWrong]).when(fails_handshakes), Explains, at(Observer, CALLS)),
+    Rule(at(Instance, &[ClockWrong]).when(fails_handshakes), Explains, at(Observer, NO_SERVERS).when(is_own_certificate)),
+    Rule(at(Anywhere, &[ClockWrong]).when(is_clock_of_server), Explains, at(Anywhere, NO_SERVERS).when(is_own_certificate)),
+
     // Machines that are lost or cut off, and the network.
     Rule(at(Instance, ISOLATING).when(isolates), Explains, at(Observer, LOST)),
     Rule(at(Instance, ISOLATING).when(isolates), Explains, at(Observer, NO_SERVERS)),
@@ -172,6 +184,8 @@ const NO_SERVERS: &[Kind] =
 const NOT_UP: &[Kind] = &[ApplicationUnreachable, ApplicationUnhealthy, PodNotReady];
 const APPLICATION: &[Kind] = &[ApplicationFailing, ApplicationHanging];
 const LOST: &[Kind] = &[MemberSilent, MemberAbsent];
+/// What a member looks like that cannot prove who it is.
+const UNPROVED: &[Kind] = &[MemberSilent, MemberAbsent, CertificateInvalid, MeshNotJoined];
 const NETWORK: &[Kind] = &[PortBlockedOut, PortBlockedIn, LinkLossy];
 /// With these, all others look bad to a sidecar.
 const ISOLATING: &[Kind] = &[
@@ -272,6 +286,17 @@ fn is_inbound(finding: &Finding<'_>) -> bool {
 
 fn is_own_certificate(finding: &Finding<'_>) -> bool {
     finding.subject.is_empty()
+}
+
+/// A member whose clock is only a little ahead renews early, and works. A server would sign certificates for the future.
+fn fails_handshakes(finding: &Finding<'_>) -> bool {
+    let Fact::Clock(clock) = finding.fact else { return true };
+    let lifetime = finding.observer.certificates.validity.map_or(0, |(start, end)| end.saturating_sub(start));
+    clock.is_server || clock.ahead < 0 || clock.ahead.unsigned_abs() >= lifetime / 3 * 2
+}
+
+fn is_clock_of_server(finding: &Finding<'_>) -> bool {
+    matches!(finding.fact, Fact::Clock(clock) if clock.is_server)
 }
 
 fn is_setting(finding: &Finding<'_>) -> bool {

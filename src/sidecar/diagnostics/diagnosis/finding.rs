@@ -12,6 +12,7 @@ use outrigger_membership::JoinObstacle;
 use outrigger_net::Link;
 use outrigger_process::{changes::Change, state::AbsentMachine};
 use outrigger_store::QuotaUse;
+use outrigger_trust::core::meetings::{LockedOut, WrongClock};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Finding<'a> {
@@ -47,10 +48,14 @@ pub(crate) enum Fact<'a> {
     Reported(&'a Condition),
     Capture(CaptureGap),
     Disk(&'a Disk),
-    Certificate(&'a Certificate),
+    Expiry(&'a Expiry),
     UnusableFiles(&'a str),
     EndsAt(Time),
     ShutOut,
+    /// The sidecar's own certificate has expired at this time, and is not renewed.
+    Lapsed(Time),
+    LockedOut(&'a LockedOut),
+    Clock(&'a WrongClock),
     MissingKey(&'a str),
     JoinError(JoinObstacle, &'a str),
     Reconnected,

@@ -38,11 +38,25 @@ pub(crate) fn status(survey: &Survey) -> MeshStatus {
         reason: member.error.clone(),
     });
     let mut unanswered: Vec<_> = unanswered.collect();
-    for absent in graph.findings.iter().filter(|finding| finding.kind == Kind::MemberAbsent) {
-        let has_answered = survey.members.iter().any(|seen| seen.member.node == absent.node);
-        if !has_answered && unanswered.iter().all(|known| known.node != absent.node) {
-            let reason = "absent from the mesh".to_owned();
-            unanswered.push(Unanswered { node: absent.node.into(), service: absent.service.into(), reason });
+    for missed in
+        graph.findings.iter().filter(|finding| finding.kind == Kind::MemberAbsent || is_kept_out(finding))
+    {
+        let has_answered = survey.members.iter().any(|seen| seen.member.node == missed.node);
+        let reason = match missed.fact {
+            Fact::Clock(_) => words::describe(&[missed], View::Mesh).0,
+            Fact::LockedOut(_) => "locked out".to_owned(),
+            _ => "absent from the mesh".to_owned(),
+        };
+        match unanswered.iter_mut().find(|known| known.node == missed.node) {
+            Some(known) if is_kept_out(missed) => known.reason = reason,
+            None if !has_answered => {
+                unanswered.push(Unanswered {
+                    node: missed.node.into(),
+                    service: missed.service.into(),
+                    reason,
+                });
+            }
+            Some(_) | None => {}
         }
     }
     MeshStatus {
@@ -56,13 +70,19 @@ pub(crate) fn status(survey: &Survey) -> MeshStatus {
     }
 }
 
+/// Whether it says why a machine that runs may take no part in the mesh.
+fn is_kept_out(finding: &Finding<'_>) -> bool {
+    matches!(finding.fact, Fact::Clock(_) | Fact::LockedOut(_))
+}
+
 /// What findings have in common if they are the same cause.
 fn identity<'a>(finding: &'a Finding<'_>) -> (Kind, &'a str, &'a str) {
     let kind = finding.kind;
     match (finding.change, finding.fact) {
         (Some(change), _) if !change.key.is_empty() => (Kind::Unknown, &change.key, ""),
         (_, Fact::Reported(condition)) if kind == Kind::Unknown => (kind, &condition.name, &finding.subject),
-        _ if kind == Kind::LinkLossy => (kind, "", ""),
+        _ if matches!(kind, Kind::LinkLossy | Kind::MemberLockedOut | Kind::MemberExpiring) => (kind, "", ""),
+        (_, Fact::Clock(_)) => (kind, finding.node, ""),
         (_, Fact::Shortage(_)) => (kind, finding.service, ""),
         (_, Fact::Silent(_) | Fact::Absent(_) | Fact::Disk(_)) => (kind, "", finding.severity.as_str()),
         _ if ENDPOINT.contains(&kind) => (Kind::EndpointsOut, finding.node, ""),
@@ -207,7 +227,7 @@ fn states<'a>(survey: &'a Survey, graph: &Graph<'a>, roots: &[usize]) -> BTreeMa
         states.insert(&*seen.member.node, state("draining", None));
     }
     for (finding, cause) in problems {
-        let is_lost = matches!(finding.fact, Fact::Silent(_) | Fact::Absent(_));
+        let is_lost = matches!(finding.fact, Fact::Silent(_) | Fact::Absent(_) | Fact::LockedOut(_));
         let is_own = finding.kind == Kind::Starting || finding.concerns.contains(&Concern::Inbound);
         let nodes = match finding.fact {
             Fact::AllOut(call) => call.endpoints.iter().map(Endpoint::name).collect(),
@@ -217,7 +237,8 @@ fn states<'a>(survey: &'a Survey, graph: &Graph<'a>, roots: &[usize]) -> BTreeMa
             _ if is_lost || is_own => vec![finding.node],
             _ => continue,
         };
-        let (reason, _) = words::describe(&[finding], View::Mesh);
+        let told = if is_kept_out(cause) && cause.node == finding.node { cause } else { finding };
+        let (reason, _) = words::describe(&[told], View::Mesh);
         let is_passed_on =
             !std::ptr::eq(finding, cause) && (cause.call.is_some() || !nodes.contains(&cause.node));
         let mut found = if is_passed_on && !is_lost {

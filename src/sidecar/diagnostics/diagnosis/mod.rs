@@ -17,11 +17,12 @@ use std::collections::BTreeMap;
 
 use self::{
     catalogue::{Concern, Kind, Severity},
-    finding::Finding,
+    finding::{Fact, Finding},
     graph::Graph,
     observations::{Observations, Time},
 };
 use outrigger_api::sidecar::{Answers, Condition, ConditionKey};
+use outrigger_identity::Expiring;
 
 /// A condition of one sidecar.
 pub(crate) struct Held {
@@ -74,6 +75,17 @@ pub(crate) fn conditions(seen: &Observations) -> Vec<Held> {
     }
     all.sort_by_key(|(rank, _)| *rank);
     limit(all.into_iter().map(|(_, held)| held).collect())
+}
+
+/// The first end of each kind of thing that has a condition because it expires. `conditions` has only the first few.
+pub(crate) fn first_ends(seen: &Observations) -> [Option<Time>; Expiring::ALL.len()] {
+    let findings = detect::expiring(seen);
+    let ends = findings.iter().filter_map(|finding| match finding.fact {
+        Fact::Expiry(thing) => Some((thing.kind(), thing.ends)),
+        Fact::EndsAt(end) => Some((Expiring::Identity, end)),
+        _ => None,
+    });
+    Expiring::ALL.map(|kind| ends.clone().filter(|(other, _)| *other == kind).map(|(_, end)| end).min())
 }
 
 fn key(Finding { kind, subject, .. }: &Finding<'_>) -> ConditionKey {

@@ -23,11 +23,13 @@ use outrigger_api::{
     mesh::MemberStatus,
     sidecar::{Condition, ConnectionCounts},
 };
+use outrigger_identity::Expiring;
 use outrigger_journal::RejectedClient;
 use outrigger_membership::JoinObstacle;
 use outrigger_net::Link;
 use outrigger_process::{changes::Change, state::AbsentMachine};
 use outrigger_store::{DiskProblem, Warnings};
+use outrigger_trust::core::meetings::{LockedOut, WrongClock};
 
 /// Seconds since 1970, by the clock of the observer.
 pub(crate) type Time = u64;
@@ -129,24 +131,35 @@ observed! {
         is_untrusted: bool,
         /// Whether no server renews it.
         lacks_authority: bool,
+        /// Whether the servers answer, and refuse that.
+        is_refused: bool,
+        /// On a server: for how many seconds after its end a certificate is renewed.
+        renew_after_expiry: Option<u64>,
         has_exposed_root: bool,
         renewal: Option<Error>,
-        /// Its issuers, and the certificates for TLS outside the mesh.
-        others: Vec<Certificate>,
+        /// Everything else that expires.
+        others: Vec<Expiry>,
         unusable_files: Vec<Error>,
         /// Issuers of JWTs whose keys cannot be read, without and with older keys.
         missing_token_keys: Vec<Error>,
         stale_token_keys: Vec<Error>,
     }
 
-    struct Certificate {
+    struct Expiry {
+        /// `None` from release 0.5.
+        kind: Option<Expiring>,
         /// The key of the configuration that names it; `None` for those of the mesh.
         key: Option<String>,
+        /// That of a certificate, the ID of an invitation, or the name of a machine.
         subject: String,
+        /// Of an invitation or a machine.
+        service: String,
         role: String,
         is_root: bool,
         warn_from: Time,
         ends: Time,
+        /// The uses that are left and all uses, if they run out.
+        uses: Option<(u32, u32)>,
     }
 
     struct Mesh {
@@ -182,6 +195,9 @@ observed! {
         /// Links to live members on which TCP has lost segments.
         links: Vec<(Peer, Link)>,
         absent: Vec<AbsentMachine>,
+        own_clock: Option<WrongClock>,
+        wrong_clocks: Vec<WrongClock>,
+        locked_out: Vec<LockedOut>,
         /// Shared rate limits that miss half of their instances, each with the share of this one in percent.
         cut_off_limits: Vec<(String, u8)>,
     }
@@ -277,6 +293,12 @@ impl Port {
     /// Whether requests to the member depend on it.
     pub(crate) fn carries_calls(self) -> bool {
         matches!(self, Self::GossipUdp | Self::GossipTcp | Self::Requests)
+    }
+}
+
+impl Expiry {
+    pub(crate) fn kind(&self) -> Expiring {
+        self.kind.unwrap_or(if self.is_root { Expiring::Root } else { Expiring::Certificate })
     }
 }
 

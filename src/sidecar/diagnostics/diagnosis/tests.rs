@@ -95,6 +95,21 @@ fn each_condition_has_a_case() {
 }
 
 #[test]
+fn each_kind_of_thing_that_expires_has_a_case_with_a_warning_and_reaches_the_metric() {
+    let mut missing = Vec::from(Expiring::ALL);
+    for (name, case) in cases() {
+        let survey = parse(&name, case.input());
+        for (kind, _) in
+            Expiring::ALL.iter().zip(first_ends(&survey.members[0])).filter(|(_, end)| end.is_some())
+        {
+            assert!(case.is.starts_with("warning") || case.is.starts_with("error"), "{name}");
+            missing.retain(|other| other != kind);
+        }
+    }
+    assert_eq!(missing, []);
+}
+
+#[test]
 fn saved_observations_give_the_same_diagnosis() {
     for (name, case) in cases() {
         let survey = parse(&name, case.input());

@@ -1,6 +1,7 @@
 //! Writes findings in English. This is the last step: no decision reads its result.
 
 mod calls;
+mod expiry;
 mod remedies;
 
 use std::{
@@ -13,7 +14,7 @@ pub(crate) use self::remedies::how_to_allow;
 use super::{
     catalogue::Kind,
     finding::{Fact, Finding},
-    observations::{CaptureGap, Certificate, Hosts, Keyspaces, Silence, Store, Time},
+    observations::{CaptureGap, Hosts, Keyspaces, Silence, Store, Time},
 };
 use outrigger_identity::ca::Stamp;
 use outrigger_net::Link;
@@ -45,6 +46,7 @@ pub(super) fn describe(group: &[&Finding<'_>], view: View) -> (String, String) {
         Fact::Link(_) | Fact::Denial(_) | Fact::Client(_) | Fact::Absent(_) | Fact::Behind(_) => {
             distinct(group, view)
         }
+        _ if matches!(first.kind, Kind::MemberLockedOut | Kind::MemberExpiring) => distinct(group, view),
         _ if view == View::Sidecar => distinct(group, view),
         Fact::Share(..) | Fact::Failures(_) if group.iter().any(|other| other.node != first.node) => {
             format!("{} (counted at {})", text(first, view), first.node)
@@ -80,10 +82,20 @@ fn text(finding: &Finding<'_>, view: View) -> String {
         Fact::Disk(disk) => {
             format!("{} of disk space left for {subject}", bytesize::ByteSize(disk.free).display().si())
         }
-        Fact::Certificate(Certificate { key, subject, role, ends, .. }) => {
-            let name = if subject.is_empty() { String::new() } else { format!(" `{subject}`") };
-            let verb = if finding.observer.at >= *ends { "expired" } else { "expires" };
-            format!("`{}`: the {role}{name} {verb} at {}", key.as_deref().unwrap_or("mtls"), time(*ends))
+        Fact::Expiry(thing) => expiry::text(finding, thing),
+        Fact::Lapsed(end) => {
+            format!("the certificate expired at {}, and the servers refuse to renew it", time(end))
+        }
+        Fact::LockedOut(machine) => {
+            format!("{node} of `{service}` {lead}: {}", expiry::lapse(finding, machine))
+        }
+        Fact::Clock(clock) if view == View::Mesh => format!("its clock is {}", clock.describe()),
+        Fact::Clock(clock) => {
+            format!(
+                "the clock of {} is {}",
+                if subject.is_empty() { "this machine" } else { node },
+                clock.describe()
+            )
         }
         Fact::UnusableFiles(error) => format!("the files of `{subject}` cannot be used: {error}"),
         Fact::EndsAt(end) => format!("{lead}; it {}", expiry(finding, end)),

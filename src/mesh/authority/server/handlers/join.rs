@@ -1,7 +1,5 @@
 //! Handles a request of `outrigger join`. Only the bearer of a token's secret learns what is wrong with the token.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
@@ -11,6 +9,7 @@ use crate::joining::JoinRequest;
 use outrigger_identity::ca::{CaError, Candidate, NewMember, Stamp, TokenError};
 use outrigger_rt::clock;
 use outrigger_telemetry::metrics::CaResult;
+use outrigger_trust::core::meetings::MAX_CLOCK_DIFFERENCE;
 
 pub(super) async fn handle(shared: &CaServerState, request: Request<Incoming>) -> Result<Bytes, CaRejection> {
     let JoinRequest { token, csr, node, if_name_is_taken, service, attempt, machine, former, time } =
@@ -61,7 +60,7 @@ pub(super) fn hint(error: TokenError) -> &'static str {
 pub(super) fn check_clock(theirs: u64) -> Result<(), CaRejection> {
     let ours = Stamp::from(clock::wall());
     let difference = ours.unix().abs_diff(theirs);
-    if difference <= MAX_CLOCK_DIFFERENCE.as_secs() {
+    if difference <= MAX_CLOCK_DIFFERENCE {
         return Ok(());
     }
     let side = if theirs > ours.unix() { "ahead of" } else { "behind" };
@@ -72,6 +71,3 @@ pub(super) fn check_clock(theirs: u64) -> Result<(), CaRejection> {
         "correct the wrong clock (`timedatectl set-ntp true`), and try again with the same token".to_owned();
     Err(CaRejection { hint, ..CaRejection::new(StatusCode::BAD_REQUEST, CaResult::Malformed, reason) })
 }
-
-/// At five minutes, new certificates would not be valid yet.
-const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(4 * 60);

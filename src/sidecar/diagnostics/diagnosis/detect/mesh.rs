@@ -9,6 +9,7 @@ use outrigger_store::DiskProblem;
 
 pub(super) fn detect(found: &mut Findings<'_>) {
     membership(found);
+    meetings(found);
     network(found);
     if let Some(seen) = &found.seen.store {
         store(found, seen);
@@ -54,6 +55,22 @@ fn membership(found: &mut Findings<'_>) {
     }
     for (name, percent) in &mesh.cut_off_limits {
         found.add(RateLimitCutOff, Fact::LimitShare(*percent)).subject(name);
+    }
+}
+
+/// A member reports only what concerns it: its own clock, and those of the servers.
+fn meetings(found: &mut Findings<'_>) {
+    let seen = found.seen;
+    let is_authority = seen.certificates.renew_after_expiry.is_some();
+    if let Some(clock) = &seen.mesh.own_clock {
+        found.add(ClockWrong, Fact::Clock(clock));
+    }
+    for clock in seen.mesh.wrong_clocks.iter().filter(|clock| is_authority || clock.is_server) {
+        found.add(ClockWrong, Fact::Clock(clock)).subject(&clock.node).about(&clock.node, &clock.service);
+    }
+    for machine in seen.mesh.locked_out.iter().filter(|_| is_authority) {
+        let finding = found.add(MemberLockedOut, Fact::LockedOut(machine));
+        finding.subject(&machine.node).about(&machine.node, &machine.service);
     }
 }
 

@@ -1,16 +1,20 @@
 //! Detects the problems of the process, its machine and its certificates.
 
+use std::time::Duration;
+
 use crate::diagnosis::{
     catalogue::{Kind::*, Severity},
     finding::{Fact, Findings},
     observations::CaptureGap,
 };
 use outrigger_config::ALL_SERVICES;
+use outrigger_identity::Expiring;
 
 pub(super) fn detect(found: &mut Findings<'_>) {
     start_and_stop(found);
     process(found);
     certificates(found);
+    expiries(found);
     hosts(found);
 }
 
@@ -67,6 +71,10 @@ fn certificates(found: &mut Findings<'_>) {
     let own = &found.seen.certificates;
     if found.seen.mesh.is_shut_out {
         found.add(CertificateRevoked, Fact::ShutOut);
+    } else if let Some((_, end)) =
+        own.validity.filter(|(_, end)| own.is_refused && !own.is_revoked && *end < now)
+    {
+        found.add(CertificateInvalid, Fact::Lapsed(end));
     } else {
         let kind = if own.is_revoked { CertificateRevoked } else { CertificateInvalid };
         found.add_quote(kind, own.invalid.as_deref());
@@ -79,24 +87,39 @@ fn certificates(found: &mut Findings<'_>) {
     for error in &own.unusable_files {
         found.add(CertificateRenewalFailed, Fact::UnusableFiles(&error.text)).subject(&error.subject);
     }
-    if let Some((start, end)) = own.validity.filter(|(_, end)| now < *end) {
-        // It is renewed with a third of its lifetime left.
-        if end - now <= end.saturating_sub(start) / 5 {
-            found.add(CertificateExpiring, Fact::EndsAt(end));
-        }
-        if own.lacks_authority {
-            found.add(CertificateNotRenewed, Fact::EndsAt(end));
-        }
+    if let Some((_, end)) = own.validity.filter(|(_, end)| now < *end && own.lacks_authority) {
+        found.add(CertificateNotRenewed, Fact::EndsAt(end));
+    }
+}
+
+pub(super) fn expiries(found: &mut Findings<'_>) {
+    let now = found.seen.at;
+    let own = &found.seen.certificates;
+    if let Some((start, end)) = own.validity.filter(|(_, end)| now < *end)
+        && end - now <= Expiring::Identity.notice(Duration::from_secs(end.saturating_sub(start))).as_secs()
+    {
+        found.add(CertificateExpiring, Fact::EndsAt(end));
     }
     for other in own.others.iter().filter(|other| now >= other.warn_from) {
-        let kind = match other.key {
-            _ if now < other.ends || other.is_root => CertificateExpiring,
-            Some(_) => CertificateFileExpired,
-            // The sidecar's own certificate is invalid then.
-            None => continue,
+        let kind = match other.kind() {
+            Expiring::Invitation => InvitationExpiring,
+            Expiring::AbsentMachine => MemberExpiring,
+            // Sidecars go on using these.
+            Expiring::Root | Expiring::RevocationList => CertificateExpiring,
+            Expiring::Identity | Expiring::Certificate | Expiring::Intermediate => match other.key {
+                _ if now < other.ends => CertificateExpiring,
+                Some(_) => CertificateFileExpired,
+                // The sidecar's own certificate is invalid then.
+                None => continue,
+            },
         };
-        let subject = format!("{} {}", other.key.as_deref().unwrap_or("mtls"), other.subject);
-        found.add(kind, Fact::Certificate(other)).subject(subject.trim_end());
+        let finding = found.add(kind, Fact::Expiry(other));
+        match kind {
+            InvitationExpiring => finding.subject(&other.subject),
+            MemberExpiring => finding.subject(&other.subject).about(&other.subject, &other.service),
+            _ => finding
+                .subject(format!("{} {}", other.key.as_deref().unwrap_or("mtls"), other.subject).trim_end()),
+        };
     }
 }
 

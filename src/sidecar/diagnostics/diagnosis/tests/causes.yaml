@@ -240,6 +240,35 @@ the full disk of the only server is why nobody can write:
         store: { disk: [full, no space], silent_seconds: 60 }
   is: error disk-full s-1; store-unreachable; store-disk-full
 
+a wrong clock is why a member does not answer:
+  mesh:
+    members:
+      - { member: s-1, certificates: { renew_after_expiry: 100 }, mesh: { wrong_clocks: [{ node: pay-1, service: pay, ahead: 172800 }] } }
+      - { member: web-1, calls: [{ service: pay }] }
+    silent: [{ node: pay-1, service: pay, error: no answer }]
+  is: error clock-wrong pay-1
+  says: [its clock is 2 days ahead]
+  states: { pay-1: down }
+
+a clock that is a little ahead explains no failure:
+  mesh:
+    members:
+      - { member: s-1, certificates: { validity: [0, 86400], renew_after_expiry: 100 }, mesh: { wrong_clocks: [{ node: pay-1, service: pay, ahead: 600 }] } }
+      - { member: pay-1, certificates: { validity: [0, 86400] }, mesh: { own_clock: { ahead: 600 } }, calls: [{ service: db }] }
+  is: error service-unknown pay-1 | warning clock-wrong pay-1
+
+machines that are locked out are one cause, and are not called absent:
+  mesh:
+    members:
+      - member: s-1
+        certificates: { renew_after_expiry: 100 }
+        mesh:
+          locked_out: [{ node: pay-1, service: pay, expired_at: 500 }, { node: pay-2, service: pay, expired_at: 990 }]
+          absent: [{ node: pay-1, service: pay }]
+    silent: [{ node: pay-2, service: pay, cause: expired }]
+  is: error member-locked-out pay-1 pay-2
+  says: [renew_after_expiry, gets no new one, outrigger invite pay]
+
 a sidecar without a valid certificate does not blame the others:
   mesh: { members: [{ member: web-1, certificates: { invalid: it expired } }], silent: [{ node: pay-1, error: no answer }] }
   is: error certificate-invalid web-1

@@ -185,6 +185,68 @@ an expired file:
   seen: { certificates: { others: [{ key: listeners.outbound.tls, ends: 999 }] } }
   is: error certificate-file-expired
 
+a root that has ended is still in use:
+  seen: { certificates: { others: [{ kind: root, role: root certificate, ends: 999 }] } }
+  is: warning certificate-expiring
+  says: [ca rotate]
+
+an intermediate ends soon:
+  seen: { certificates: { others: [{ kind: intermediate, key: services.pay.tls, ends: 4600 }, { kind: certificate, warn_from: 1001, ends: 2000 }] } }
+  is: warning certificate-expiring
+  says: [in 1h, without a restart]
+
+a revocation list that nobody renews:
+  seen: { certificates: { others: [{ kind: revocation_list, key: mtls.ca, ends: 999 }] } }
+  is: warning certificate-expiring
+  says: [ca crl]
+
+an invitation ends soon:
+  seen: { certificates: { others: [{ kind: invitation, subject: 5f1c, service: pay, ends: 87400 }] } }
+  is: warning invitation-expiring
+  says: [in 1d, outrigger invite pay, --revoke 5f1c]
+
+an invitation is used up:
+  seen: { certificates: { others: [{ kind: invitation, subject: 5f1c, service: pay, ends: 900, uses: [0, 500] }] } }
+  is: warning invitation-expiring
+  says: [all its 500 uses]
+
+an absent machine will need an invitation:
+  seen:
+    certificates: { others: [{ kind: absent_machine, subject: pay-1, service: pay, ends: 4600 }] }
+    mesh: { absent: [{ node: pay-1, service: pay }] }
+  is: warning member-expiring | warning member-absent
+  says: [only until 1970-01-01T01:16:40Z]
+
+the own clock is ahead:
+  seen:
+    mesh: { own_clock: { ahead: 172800 } }
+    certificates: { validity: [0, 900], invalid: it expired, lacks_authority: true, renewal: { text: no server } }
+  is: error clock-wrong | so certificate-invalid | so certificate-renewal-failed
+  says: [the clock of this machine is 2 days ahead]
+
+a server sees the clock of an absent machine:
+  seen:
+    certificates: { renew_after_expiry: 100 }
+    mesh: { wrong_clocks: [{ node: pay-1, service: pay, ahead: -3600 }], absent: [{ node: pay-1, service: pay }] }
+  is: warning clock-wrong | so member-absent
+  says: [the clock of pay-1 is 1 hour behind]
+
+a member leaves other members to the servers:
+  seen: { mesh: { wrong_clocks: [{ node: pay-1, ahead: -3600 }], locked_out: [{ node: pay-2 }] } }
+  is: ""
+
+the servers refuse an expired certificate:
+  seen: { certificates: { validity: [0, 900], invalid: it expired, is_refused: true, renewal: { text: it refused } } }
+  is: error certificate-invalid | so certificate-renewal-failed
+  says: [refuse to renew, outrigger invite web]
+
+a server sees that an absent machine is locked out:
+  seen:
+    certificates: { renew_after_expiry: 100, others: [{ kind: absent_machine, subject: pay-1, service: pay, ends: 600 }] }
+    mesh: { locked_out: [{ node: pay-1, service: pay, expired_at: 500 }], absent: [{ node: pay-1, service: pay }] }
+  is: warning member-locked-out | so member-absent
+  says: [renew_after_expiry, outrigger invite pay]
+
 a fifth of the lifetime is left:
   seen: { certificates: { validity: [0, 1200] } }
   is: warning certificate-expiring

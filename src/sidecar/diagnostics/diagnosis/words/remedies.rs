@@ -1,6 +1,6 @@
 //! What to do about a finding, where its facts allow more than the catalogue says.
 
-use super::View;
+use super::{View, expiry};
 use crate::diagnosis::{
     catalogue::{Kind, Severity},
     finding::{Fact, Finding},
@@ -17,13 +17,12 @@ pub(super) fn remedy(group: &[&Finding<'_>], view: View) -> String {
     let finding = group[0];
     let remedy = specific(finding, view).unwrap_or_else(|| {
         let is_alone = group.iter().all(|other| other.node == finding.node);
+        let is_one_service = group.iter().all(|other| other.service == finding.service);
         let node = if is_alone { finding.node } else { "NODE" };
-        finding
-            .kind
-            .entry()
-            .remedy
-            .replace("NODE", node)
-            .replace("SERVICE", finding.callee.unwrap_or_default())
+        finding.kind.entry().remedy.replace("NODE", node).replace(
+            "SERVICE",
+            finding.callee.unwrap_or(if is_one_service { finding.service } else { "SERVICE" }),
+        )
     });
     let remedy = if may_be_network_policy(finding) { format!("{remedy}; {NETWORK_POLICY}") } else { remedy };
     let remedy = remedy + &way_around(finding).or_else(|| conversion(finding)).unwrap_or_default();
@@ -163,6 +162,11 @@ fn specific(finding: &Finding<'_>, view: View) -> Option<String> {
         }
         Fact::Capture(gap) => return capture(gap),
         Fact::Reconnected => ENDS_SOON,
+        Fact::Expiry(thing) => return expiry::remedy(thing),
+        Fact::Lapsed(_) => &format!(
+            "run `outrigger invite {}` on a server, and the line that it prints on this machine; then restart this sidecar",
+            finding.service
+        ),
         Fact::Silent(_) if finding.kind != Kind::MemberSilent => {
             "run `outrigger status` on that machine; it says how to get a new certificate"
         }

@@ -25,7 +25,7 @@ use crate::{
 use outrigger_api::{mesh::MemberStatus, rfc3339, sidecar::ConnectionCounts};
 use outrigger_authority::validity_period;
 use outrigger_certificates::identity::Invalidity;
-use outrigger_identity::{ChainRole, Validity, jwt::Verifier};
+use outrigger_identity::{ChainRole, IdentitySource, Validity, ca::Stamp, jwt::Verifier};
 use outrigger_journal::ConnectionRow;
 use outrigger_membership::MembershipView;
 use outrigger_process::{records::RecordState, state::Running};
@@ -159,14 +159,30 @@ impl<'a> Collector<'a> {
 
     fn certificates(&self) -> Certificates {
         let mut seen = Certificates::default();
-        let other = |key: Option<&String>, validity: &Validity| Certificate {
+        let other = |key: Option<&String>, validity: &Validity| Expiry {
+            kind: Some(validity.role.kind()),
             key: key.cloned(),
             subject: validity.subject.clone(),
             role: validity.role.to_string(),
             is_root: validity.role == ChainRole::Root,
             warn_from: unix(validity.warn_from),
             ends: unix(validity.not_after),
+            ..Expiry::default()
         };
+        let now = Stamp::from(clock::wall());
+        let due = self.running.deadlines.iter().filter(|deadline| deadline.warn_from <= now);
+        seen.others.extend(due.map(|deadline| Expiry {
+            kind: Some(deadline.kind),
+            subject: deadline.name.clone(),
+            service: deadline.service.clone(),
+            // For release 0.5.
+            role: deadline.kind.as_str().replace('_', " "),
+            warn_from: deadline.warn_from.unix(),
+            ends: deadline.ends.unix(),
+            uses: deadline.uses,
+            ..Expiry::default()
+        }));
+        seen.others.extend(self.running.issuer_roots.iter().map(|(key, root)| other(Some(key), root)));
         for files in self.running.certificate_files.iter() {
             seen.others.extend(files.validities.iter().map(|validity| other(Some(&files.key), validity)));
             seen.unusable_files.extend(files.problem.as_ref().map(|text| error(&files.key, text, None)));
@@ -180,7 +196,19 @@ impl<'a> Collector<'a> {
         let material = identity.mesh.material();
         let (start, lifetime) = validity_period(&material.leaf.info);
         seen.others.extend(material.issuers.iter().map(|validity| other(None, validity)));
+        let builtin = match self.running.bundle.identity.as_ref().map(|identity| &identity.source) {
+            Some(IdentitySource::Builtin(builtin)) => Some(builtin),
+            Some(IdentitySource::Files(_) | IdentitySource::Agent(_)) | None => None,
+        };
+        // With the built-in authority, the record of trust brings the revocations.
+        if builtin.is_none() {
+            let key = "mtls.ca".to_owned();
+            seen.others.extend(material.lists().iter().map(|validity| other(Some(&key), validity)));
+        }
+        let hosted = builtin.filter(|builtin| builtin.authority.is_some());
         Certificates {
+            is_refused: identity.problem.is_refused(),
+            renew_after_expiry: hosted.map(|builtin| builtin.renew_after_expiry.as_secs()),
             validity: Some((unix(start), unix(start + lifetime))),
             invalid: identity.invalid_reason(clock::wall()),
             is_revoked: identity.invalidity(clock::wall()) == Some(Invalidity::Revoked),

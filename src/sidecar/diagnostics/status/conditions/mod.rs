@@ -35,7 +35,7 @@ use crate::{
 use outrigger_api::sidecar::{ConditionName, ConnectionCounts, ServiceCalls};
 use outrigger_certificates::identity::Identity;
 use outrigger_directory::FailedLookups;
-use outrigger_identity::{CertificateStatus, Material};
+use outrigger_identity::{CertificateStatus, Expiring, Material};
 use outrigger_journal::ConnectionRow;
 use outrigger_membership::{self as membership};
 use outrigger_net::{self as net, Link, LinkMonitor, SockDiag, SourceProblem, SynGate};
@@ -110,6 +110,7 @@ struct History {
     verified: (Weak<Material>, Mono),
     /// The value of the metric for each kind.
     counts: BTreeMap<Kind, usize>,
+    first_ends: [Option<Time>; Expiring::ALL.len()],
     /// By kind and subject: when each condition began, and the number of checks that have counted it.
     active: BTreeMap<(Kind, String), (Time, u32)>,
 }
@@ -176,7 +177,11 @@ impl Conditions {
                     history.disks = spaces;
                 }
                 self.measure(&mut history);
-                let seen = Collector::new(&self, &history).observations();
+                let collector = Collector::new(&self, &history);
+                let seen = collector.observations();
+                self.metrics.set_missing_services(collector.missing_services().len());
+                drop(collector);
+                self.record_ends(&mut history, &seen);
                 history.has_application_worked |= seen.process.awaited.is_none()
                     && seen.application.as_ref().is_some_and(|own| !own.has_never_worked);
                 self.record(&mut history, diagnosis::conditions(&seen));
@@ -229,6 +234,9 @@ impl Conditions {
         let connected = connections.iter().filter(|row| row.is_active()).map(ConnectionRow::ends);
         let outbound = connected.filter(|ends| ends.direction == Direction::Outbound);
         history.recent_calls.update(&snapshot, outbound.map(|ends| ends.peer), now);
+        let called = snapshot.on_demand.iter().filter_map(|name| snapshot.cluster(name));
+        let reached = called.filter(|cluster| !cluster.endpoints.is_empty());
+        state.recent.missing.note_reached(reached.map(|cluster| &*cluster.params.name));
         if let Some(age) = store.as_ref().and_then(|store| store.progress().since_contact) {
             history.store_contact = Some((now, age));
         }
@@ -238,6 +246,17 @@ impl Conditions {
                 history.is_untrusted =
                     identity.mesh.verify_own(clock::wall()) == CertificateStatus::Untrusted;
                 history.verified = (material, now.after(VERIFY_INTERVAL));
+            }
+        }
+    }
+
+    /// A kind gets its series with its first warning.
+    fn record_ends(&self, history: &mut History, seen: &Observations) {
+        let ends = diagnosis::first_ends(seen);
+        let before = std::mem::replace(&mut history.first_ends, ends);
+        for ((kind, end), before) in Expiring::ALL.into_iter().zip(ends).zip(before) {
+            if end != before {
+                self.metrics.set_expiring(kind.as_str(), end);
             }
         }
     }

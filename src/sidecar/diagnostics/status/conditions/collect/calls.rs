@@ -70,18 +70,22 @@ impl Collector<'_> {
                 calls.push(Call { failed_lookup, ..self.call(cluster) });
             }
         }
-        if let Some(names) = &self.snapshot.names {
-            let missing = &self.parts.state.recent.missing;
-            for name in missing.needed(|name| self.snapshot.has_routes_for_name(name), self.now) {
-                if !names.services.contains_key(&*name) && !names.tcp_services.contains_key(&*name) {
-                    calls
-                        .push(self.with_members(Call { service: name.to_string(), ..Call::default() }, None));
-                }
-            }
-        }
+        let missing = self.missing_services().into_iter();
+        calls.extend(missing.map(|service| self.with_members(Call { service, ..Call::default() }, None)));
         calls.extend(self.history.addresses.calls());
         calls.extend(self.harmed_connections());
         calls
+    }
+
+    /// The names that the application needs, and under which the mesh knows no service.
+    pub(crate) fn missing_services(&self) -> Vec<String> {
+        let Some(names) = &self.snapshot.names else { return Vec::new() };
+        let mut needed =
+            self.parts.state.recent.missing.needed(|name| self.snapshot.has_routes_for_name(name), self.now);
+        needed.retain(|name| {
+            !names.services.contains_key(&**name) && !names.tcp_services.contains_key(&**name)
+        });
+        needed
     }
 
     pub(crate) fn idle_services(&self) -> Vec<Call> {

@@ -12,6 +12,7 @@ use outrigger_journal::CONNECTION_MEMORY;
 use outrigger_membership::{Facts, JoinState, Member, MemberId, MemberState, Routable};
 use outrigger_net::Link;
 use outrigger_store::{Quorum, QuorumStatus, Replicated as _, StoreStatus, core::bootstrap::StoreId};
+use outrigger_trust::{Trust, core::meetings::Verdict};
 use outrigger_types::kubernetes::is_of_cluster;
 
 impl Collector<'_> {
@@ -47,7 +48,12 @@ impl Collector<'_> {
             let share = limit.shares().filter(|shares| shares.is_cut_off())?.share();
             Some((limit.params.name.to_string(), (share.fraction * 100.0).round() as u8))
         });
+        let trust = self.parts.identity.as_ref().and_then(|identity| identity.trust.as_ref());
+        let Verdict { own_clock, clocks, locked_out } = trust.map(Trust::verdict).unwrap_or_default();
         Mesh {
+            own_clock,
+            wrong_clocks: clocks,
+            locked_out,
             is_server: own.is_some_and(is_server),
             join_error: if is_outside { join_error } else { None },
             missing_key: view.stranding.as_deref().map(str::to_owned),
