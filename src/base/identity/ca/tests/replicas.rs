@@ -185,7 +185,8 @@ fn expired_records_leave_the_store_and_those_of_another_authority_are_not_touche
     let (_dirs, replicas, mut shared) = pair();
     invite(&replicas[0], 1);
     replicas[1].issue(&spec("web", "a"), start()).unwrap();
-    for (age, records) in [(Duration::ZERO, 3), (DAY, 2), (DAY + HOUR, 1), (30 * DAY, 1)] {
+    // The invitation is remembered for a year.
+    for (age, records) in [(Duration::ZERO, 3), (DAY, 3), (DAY + HOUR, 2), (30 * DAY, 2), (367 * DAY, 1)] {
         shared.settle(&replicas, start() + age);
         assert_eq!(shared.0.len(), records, "after {age:?}");
     }
