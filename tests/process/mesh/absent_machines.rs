@@ -27,7 +27,7 @@ async fn until_targets(server: &Machine, expected: &[&str]) {
 }
 
 #[tokio::test]
-async fn a_restarted_server_misses_a_lost_machine_until_its_removal_but_none_that_has_left_meanwhile() {
+async fn a_restarted_server_misses_a_machine_until_its_removal_however_it_has_stopped() {
     let mut server = Machine::init("s1", &[]).await;
     let witness = server.admit(&["web"], "witness", &[]).await;
     let mut retired = server.admit(&["web"], "retired", &[]).await;
@@ -42,13 +42,26 @@ async fn a_restarted_server_misses_a_lost_machine_until_its_removal_but_none_tha
     retired.stop("TERM").await;
     witness.until_members(&["witness"]).await;
     server.start().await;
-    until_unlisted(&server, "retired").await;
-    until_targets(&server, &["lost", "s1", "witness"]).await;
+    until_targets(&server, &["lost", "retired", "s1", "witness"]).await;
     assert_eq!(absence(&server).await, Some(before));
 
     server.succeed(&["members", "remove", "lost"]).await;
     until_unlisted(&server, "lost").await;
-    until_targets(&server, &["s1", "witness"]).await;
+    until_targets(&server, &["retired", "s1", "witness"]).await;
+}
+
+#[tokio::test]
+async fn a_disposable_member_restarts_with_its_first_certificate_and_is_never_expected_back() {
+    let server = Machine::init("s1", &[]).await;
+    let mut task = server.admit(&["web", "--disposable"], "task", &[]).await;
+    let _lasting = server.admit(&["web"], "lasting", &[]).await;
+    task.stop("TERM").await;
+    task.start().await;
+    until_targets(&server, &["lasting", "s1", "task"]).await;
+    task.stop("KILL").await;
+    until_targets(&server, &["lasting", "s1"]).await;
+    eventually("the lasting machine is listed", async || entry(&server, "lasting").await).await;
+    assert_eq!(entry(&server, "task").await, None);
 }
 
 #[tokio::test]
