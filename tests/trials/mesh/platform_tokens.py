@@ -122,7 +122,7 @@ class Provider:
         self.log, self.processes, self.secret = folder / "provider.log", processes, secrets.token_hex()
         self.packages, (self.port,) = TARGET / PROVIDER_PACKAGE, free_ports(1)
         self.url = f"http://127.0.0.1:{self.port}"
-        install = ["npm", "install", "--silent", "--ignore-scripts", "--no-audit", "--prefix", self.packages, PROVIDER_PACKAGE]
+        install = ["npm", "install", "--silent", "--ignore-scripts", "--no-audit", f"--prefix={self.packages}", PROVIDER_PACKAGE]
         if not (self.packages / "node_modules/oidc-provider").exists() and subprocess.run(install, check=False).returncode:
             skip("npm", f"cannot install {PROVIDER_PACKAGE}")
         self.start()
@@ -199,7 +199,8 @@ class Site:
         self.has_ended = threading.Event()
 
     def command(self, *arguments: object) -> str:
-        return output_of(*arguments, env=os.environ | {"OUTRIGGER_DIR": str(self.server.folder), "OUTRIGGER_ADMIN": self.server.admin})
+        variables = {"OUTRIGGER_DIR": str(self.server.folder), "OUTRIGGER_ADMIN": self.server.admin}
+        return output_of(*arguments, env=os.environ | variables)
 
     def apply(self, api: ApiServer, provider: Provider) -> None:
         text = GUIDE.split("```yaml\n")[1].split("```")[0]
@@ -222,7 +223,7 @@ class Site:
 
         self.processes.callback(self.has_ended.set)
         for service in ("web", "shop"):
-            wait_for(lambda: self.call(service)[0] == 200, f"{service} answers", SECONDS)  # noqa: B023
+            wait_for(lambda: self.call(service)[0] == 200, f"{service} answers", SECONDS)
             threading.Thread(target=load, args=(service,), daemon=True).start()
 
     def check_load(self, what: str) -> None:
@@ -236,7 +237,7 @@ def strangers(site: Site, api: ApiServer, provider: Provider) -> None:
     Task(site, api.token("batch")).fails(6, "`sub` is `system:serviceaccount:prod:batch`", "another account is refused")
     Task(site, provider.token("shop-test")).fails(6, "`sub` is `shop-test`", "another client is refused")
     Task(site, provider.token(), SERVICE="web").fails(6, "for the service `shop`", "a token of shop does not become web")
-    Task(site, api.token(audience="vault")).fails(6, "another audience", "a token of the API server for another audience is refused")
+    Task(site, api.token(audience="vault")).fails(6, "another audience", "a token of Kubernetes for another audience is refused")
     Task(site, provider.token(audience="vault")).fails(6, "another audience", "so is one of the provider")
 
 
@@ -254,7 +255,8 @@ def main(folder: Path, processes: contextlib.ExitStack) -> None:
     names = {task.ready().name() for both in tasks.values() for task in both}
     check(len(names) == 4, "four tasks of one host have four names", names)
     print(site.command("members"), end="")
-    wait_for(lambda: LOCAL.ask(f"127.0.0.1:{OUTBOUND + late.offset}", "/", "GET", {"Host": "shop"})[0] == 200, "web calls shop", SECONDS)
+    proxy = f"127.0.0.1:{OUTBOUND + late.offset}"
+    wait_for(lambda: LOCAL.ask(proxy, "/", "GET", {"Host": "shop"})[0] == 200, "web calls shop", SECONDS)
     site.begin_load()
 
     def replace_all() -> None:
