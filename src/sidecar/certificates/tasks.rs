@@ -129,7 +129,7 @@ impl Tasks {
 
     /// The identity of a service that runs servers is enough to become one.
     fn refuse_server(&self, TaskEntry { name, service, .. }: &TaskEntry) -> Result<(), TaskRefusal> {
-        let services = self.store.embedded().map(|store| store.server_services());
+        let services = self.store.embedded().map(outrigger_store::EmbeddedStore::server_services);
         let Some(services) = services.filter(|services| services.list().borrow().is_some()) else {
             return Err(TaskRefusal::Unavailable(
                 "it does not know yet which services run servers".to_owned(),

@@ -313,7 +313,7 @@ def main() -> None:
             with Servers(trial, size, founders) as cluster:
                 run = Run(cluster, name, args.seed, is_quick=False)
                 try:
-                    cluster.until(lambda history=run.history: history.counts["ok"] > LEAST_ANSWERED, "clients work", SERVES_SECONDS)
+                    cluster.until(lambda: run.history.counts["ok"] > LEAST_ANSWERED, "clients work", SERVES_SECONDS)
                     case(run, args.times)
                     run.finish()
                 finally:

@@ -114,9 +114,8 @@ def rotation(site: Site) -> Iterator[None]:
     """Takes the three steps, each as soon as the command accepts it."""
     for step in ("trust", "reissue", "drop"):
         yield
-        done: list[subprocess.CompletedProcess[str]] = []
-        wait_for(lambda done=done: done.append(site.run("ca", "rotate", "--yes")) or done[-1].returncode == 0, f"the step {step} is taken",
-                 PATIENCE, lambda done=done: done[-1].stderr, pause=1)
+        wait_for(lambda: site.run("ca", "rotate", "--yes").returncode == 0, f"the step {step} is taken", PATIENCE,
+                 lambda: site.run("ca", "rotate").stdout, pause=1)
     check(len(site.json("ca", "status")["roots"]) == 1, "the root is rotated without --force")
 
 
@@ -208,7 +207,7 @@ def kinds(site: Site) -> None:
     for member in (rebooted, cut_off):
         kill(member.child)
         site.start(member)
-        wait_for(lambda one=member: one.call("cart")[0] == 200, f"{member.name} calls after a crash of its sidecar", PATIENCE)
+        wait_for(lambda: member.call("cart")[0] == 200, f"{member.name} calls after a crash of its sidecar", PATIENCE)
     check(site.absent() == {"stopped"} and not site.knows("task"), "nobody else is missed", site.absent())
 
 

@@ -108,6 +108,8 @@ pub(super) const REPLICA_NOTE: &str = "replica.state";
 pub(super) const SYNC_REQUEST: &str = "replica.request";
 /// The file that marks the directory of a removed server.
 pub(super) const REMOVED: &str = "removed";
+/// The disposable members that the server misses.
+pub(super) const ABSENT: &str = "absent.state";
 
 #[cfg(test)]
 mod tests {
@@ -183,5 +185,3 @@ mod tests {
         fs::remove_dir_all(folder).unwrap();
     }
 }
-/// The disposable members that the server misses.
-pub(super) const ABSENT: &str = "absent.state";

@@ -116,7 +116,7 @@ impl Driver {
         };
         match request {
             SyncRequest::Hello(info) | SyncRequest::Notice(info, _) => {
-                self.admit_member(info, service, certificate)?
+                self.admit_member(info, service, certificate)?;
             }
             SyncRequest::Compare { card: info, digest, .. } => {
                 self.admit_member(info, service, certificate)?;

@@ -225,7 +225,7 @@ impl World {
         match &mut sender.role {
             Role::Follower => {}
             _ if vote < receiver.disk.vote.max(floor.vote) => {
-                sender.follow(receiver.disk.vote.max(floor.vote))
+                sender.follow(receiver.disk.vote.max(floor.vote));
             }
             Role::Candidate(votes) => {
                 let Some(own) = sender.guard.floor() else { return Ok(()) };

@@ -165,7 +165,7 @@ impl Meetings {
 impl Meeting {
     /// By how many seconds the peer's clock was ahead of this one.
     fn ahead(&self) -> Option<i64> {
-        self.peer.time?.unix().checked_signed_diff(self.at.wall.unix())
+        i64::try_from(i128::from(self.peer.time?.unix()) - i128::from(self.at.wall.unix())).ok()
     }
 
     /// A machine with a problem comes again soon, unless it has stopped.
