@@ -79,7 +79,7 @@ pub(super) enum CallError {
     #[error("rejected by the member: {0}")]
     Refused(String),
     #[error(
-        "the live member at {0} has the name of this node: stop one of them, or give this one another name"
+        "the live member at {0} has the name of this node: stop one of them, or choose another name (mesh.node)"
     )]
     NameTaken(SocketAddr),
     #[error("the gossip key was replaced when `{}` was removed", .0.machine.node.escape_debug())]

@@ -325,7 +325,8 @@ impl CertificateFetcher {
             .note_refusal(!is_disposable && result.as_ref().is_err_and(SourceError::is_refused));
         result.map_err(|error| {
             if error.is_refused() && is_disposable {
-                Failure::Refused(format!("{error}; {ENDED}"))
+                let cause = if mesh.material().leaf.info.is_only_for_memory() { DISOWNED } else { ENDED };
+                Failure::Refused(format!("{error}; {cause}; empty its directories, and join again"))
             } else if error.is_refused() {
                 Failure::Refused(format!(
                     "{error}; its certificate may have expired longer ago than `mtls.ca.renew_after_expiry` of the servers. If that \
@@ -464,7 +465,8 @@ enum Failure {
     Other(String),
 }
 
-const ENDED: &str = "this was a disposable member, which ends five minutes after its sidecar has stopped; run the line of \
-    `outrigger invite` here again";
+const ENDED: &str = "this was a disposable member, which ends five minutes after its sidecar has stopped, or when another takes its name";
+const DISOWNED: &str =
+    "another machine has taken the name of this disposable member, or it was away for days";
 const BANNED: &str = "this machine was removed from the mesh or replaced, or its certificate was revoked; only a new \
     invitation brings it back";

@@ -42,6 +42,8 @@ pub(super) struct Replica {
     pub(super) gone: Gone,
     /// When the store last had all that the directory had.
     agreed_at: Option<Stamp>,
+    /// `gone` as of the last removal.
+    removed: Arc<BTreeSet<Holder>>,
 }
 
 /// Written by the task that keeps the list of machines.
@@ -88,6 +90,7 @@ impl Replica {
             merged: None,
             gone: Arc::new(Live::new(Arc::default())),
             agreed_at: None,
+            removed: Arc::default(),
         }
     }
 
@@ -131,6 +134,12 @@ impl Replica {
                 Transaction { then: vec![put(record_key(GUARD)?, Bytes::new())], ..Transaction::default() };
             in_time(self.store.transact(Store::next_op()?, notice)).await?;
             self.next_notice = None;
+        }
+        let gone = self.gone.load();
+        if clock::now().after(SCAN_INTERVAL) >= self.next_removal.after(FORGET_INTERVAL)
+            && !gone.is_subset(&self.removed)
+        {
+            (self.removed, self.merged, self.next_removal) = (gone, None, Mono::ZERO);
         }
         for _ in 0..MAX_ATTEMPTS {
             self.read().await?;
@@ -317,6 +326,8 @@ const MAX_ATTEMPTS: u32 = 16;
 const STORE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Finds records that have expired, or that somebody has removed by hand.
 const SCAN_INTERVAL: Duration = Duration::from_secs(60);
+/// Members that are gone leave the store sooner than that. One removal serves all of this time.
+const FORGET_INTERVAL: Duration = Duration::from_secs(10);
 /// Without a quorum the replica hardly changes, and each renewal would read it.
 const OWN_COPY_INTERVAL: Duration = Duration::from_secs(10);
 /// One merge serves all pods of this time. Until then their certificates can be neither renewed nor revoked.

@@ -208,7 +208,7 @@ class Site:
         text = re.sub(r"( +)-----BEGIN.*-----\n", lambda found: textwrap.indent(api.roots.read_text(), found[1]), text,
                       flags=re.DOTALL)
         (self.folder / "tasks.yaml").write_text(text, encoding="utf-8")
-        print(self.command("apply", "-f", self.folder / "tasks.yaml"), end="")
+        print(self.command("apply", "-f", self.folder / "tasks.yaml", "--owner", "tasks"), end="")
         for source, service in (("mesh-server", "web"), ("mesh-server", "shop"), ("web", "shop")):
             self.server.allow(source, service)
 

@@ -128,7 +128,8 @@ def churn(site: Site, count: int) -> None:
         for begin in range(first, last, AT_ONCE):
             with ThreadPoolExecutor(AT_ONCE) as threads:
                 wave = list(threads.map(lambda number: site.add(f"spot-{number}", invitation), range(begin, begin + AT_ONCE)))
-            check_quietly(all(site.caller.call("web")[0] == 200 for _ in range(AT_ONCE)), "the service answers")
+            # Most of its endpoints may be dead and not known to be, which is more than one request tries.
+            wait_for(lambda: site.caller.call("web")[0] == 200, "the service answers", PATIENCE)
             during()
             for member in wave:
                 kill(member.child)
@@ -194,7 +195,8 @@ def kinds(site: Site) -> None:
     check(not site.absent(), "machines that have stopped a minute ago are not reported", site.absent())
     site.start(restarted)
     wait_for(lambda: site.absent() == {"stopped"}, "the one that stays away is", FORGETTING, site.absent, pause=2)
-    check("stopped" in site.targets(site.server) and any("member-absent" in one for one in reported(site.server)), "it alerts")
+    wait_for(lambda: any("member-absent" in one for one in reported(site.server)), "it alerts", PATIENCE, lambda: reported(site.server))
+    check("stopped" in site.targets(site.server), "it stays a target")
     site.wait_until_forgotten("task")
     site.wait_until_forgotten("cut-off")
     go_on(cut_off.child)

@@ -183,7 +183,7 @@ impl Authority {
             // Sidecars with tokens may share the name of their host.
             _ => Vec::new(),
         };
-        check_rivals(&rivals, candidate, &spec)?;
+        check_rivals(&rivals, candidate, &spec, invitation.is_some_and(|terms| terms.is_disposable))?;
         let (leaf, certificate) = self.make_first_leaf(state, &key, &spec, claim, now)?;
         let revoked = if member.is_some() { state.replace(&rivals, now) } else { Vec::new() };
         state.leaves.push(leaf.clone());
@@ -196,10 +196,17 @@ impl Authority {
 }
 
 /// Refuses `candidate` unless each of `rivals`, which have the name in `spec`, gives way to it.
-fn check_rivals(rivals: &[Leaf], candidate: &Candidate, spec: &CertificateSpec) -> Result<(), CaError> {
+fn check_rivals(
+    rivals: &[Leaf],
+    candidate: &Candidate,
+    spec: &CertificateSpec,
+    is_disposable: bool,
+) -> Result<(), CaError> {
     let gives_way = |rival: &Leaf| match (&candidate.member, rival.machine()) {
         // An invitation must not end the machines of other services.
         _ if rival.identity != spec.identity => false,
+        // Nor must the token of a group end a lasting machine that restarts.
+        _ if is_disposable && !rival.is_disposable() => false,
         // A member that was here before has lost its name for good.
         (Some(member), Some(machine)) => member.former.is_none() && member.replaces.contains(&machine),
         (Some(_), None) => false,

@@ -2,7 +2,7 @@
 //! directory keeps those until they have expired, so that a certificate which is still valid can be revoked.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     sync::Arc,
     time::Duration,
 };
@@ -78,14 +78,21 @@ pub struct Forgetting {
 }
 
 impl Forgetting {
-    /// The forgotten ones of `leaves`. A revoked one never is.
+    /// The forgotten ones of `leaves`, which are in the order of their issue. A revoked one never is.
     pub(super) fn among(&self, leaves: &[Leaf], in_store: &HashSet<Serial>) -> HashSet<Serial> {
         let was_removed = |leaf: &Leaf| {
             !in_store.contains(&leaf.serial) && leaf.issued_at.plus(ON_ITS_WAY) < self.agreed_at
         };
+        // If such a machine still runs, it learns of its successor by being forgotten.
+        let latest: HashMap<_, _> = leaves.iter().map(|leaf| (leaf.instance(), leaf)).collect();
+        let has_successor = |leaf: &Leaf| {
+            let last = latest.get(&leaf.instance()).filter(|last| last.issued_at > leaf.issued_at);
+            leaf.machine().is_some() && last.is_some_and(|last| last.machine() != leaf.machine())
+        };
         let is_forgotten = |leaf: &&Leaf| {
             let holder = Holder::of(leaf).filter(|_| leaf.revoked.is_none());
-            holder.is_some_and(|holder| self.gone.contains(&holder) || was_removed(leaf))
+            holder
+                .is_some_and(|holder| self.gone.contains(&holder) || was_removed(leaf) || has_successor(leaf))
         };
         leaves.iter().filter(is_forgotten).map(|leaf| leaf.serial).collect()
     }

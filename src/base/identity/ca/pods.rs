@@ -53,7 +53,7 @@ impl Authority {
         Ok(pods.iter().map(|pod| self.propose_pod(&mut state, pod, now.into())).collect())
     }
 
-    /// Notes the IDs of all entries that admit tasks. The forgotten tasks of any other do not return.
+    /// Notes the IDs of all entries that admit tasks. The tasks of any other do not return once their records are gone.
     pub fn note_entries(&self, entries: HashSet<TokenId>) {
         drop(self.entries.swap(Arc::new(entries)));
     }

@@ -194,5 +194,7 @@ fn may_return(
     let is_revoked =
         state.tokens.iter().any(|token| Some(token.id) == invitation && token.revoked_at.is_some())
             || invitation.is_some_and(|id| id.is_of_entry() && !entries.contains(&id));
-    case.has_machine_key && !is_revoked && (is_from_memory || case.expired_for.is_none())
+    // While it has a record, the operator can see and remove it.
+    let is_disowned = is_revoked && case.known == Known::Nothing;
+    case.has_machine_key && !is_disowned && (is_from_memory || case.expired_for.is_none())
 }

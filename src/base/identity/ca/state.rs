@@ -306,7 +306,8 @@ impl CaState {
         let renewable = self.renewable(now, period);
         self.leaves.retain(|leaf| {
             let kept_since = if leaf.revoked.is_some() { revoked_since } else { kept_since };
-            (leaf.not_after > kept_since && generations.contains(&leaf.root))
+            // A disposable member that has missed a rotation returns by its record.
+            (leaf.not_after > kept_since && (generations.contains(&leaf.root) || leaf.is_disposable()))
                 || renewable.contains(&leaf.serial)
         });
         if self.leaves.len() > PRUNE_THRESHOLD {

@@ -348,7 +348,7 @@ catalogue! {
             "check the network between these machines, for example with `ping` and `ip -s link`";
         /// On a server: a sidecar runs, but its certificate has expired and [is not renewed](certificates.md#machines-that-return).
         MemberLockedOut = "member-locked-out", Warning, [], Logged, "runs, but is locked out",
-            "run `outrigger invite SERVICE` on a server, and the line that it prints on NODE; then restart the sidecar there";
+            "run `outrigger invite SERVICE` on a server, and the line that it prints on NODE";
         /// On a server: an absent machine will soon need a new invitation [to return](certificates.md#machines-that-return).
         MemberExpiring = "member-expiring", Warning, [], Logged, "",
             "start the sidecar of NODE before then; if it is gone for good, run `outrigger members remove NODE` on a server that \

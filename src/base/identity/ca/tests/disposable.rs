@@ -16,9 +16,8 @@ fn invite(authority: &Authority, is_disposable: bool) -> JoinToken {
     authority.invite(&identity("web"), terms, 30 * DAY, start()).unwrap().0
 }
 
-fn join(authority: &Authority, token: &JoinToken, node: &str) -> Member {
-    let key = MachineKey::random().unwrap();
-    let candidate = Candidate {
+fn candidate(token: &JoinToken, node: &str, key: &MachineKey) -> Candidate {
+    Candidate {
         request: KeyRequest::naming(None).unwrap().request,
         token: token.clone(),
         node: node.parse().ok(),
@@ -31,7 +30,12 @@ fn join(authority: &Authority, token: &JoinToken, node: &str) -> Member {
             former: None,
             replaces: Vec::new(),
         }),
-    };
+    }
+}
+
+fn join(authority: &Authority, token: &JoinToken, node: &str) -> Member {
+    let key = MachineKey::random().unwrap();
+    let candidate = candidate(token, node, &key);
     Member { key, certificate: facts(&authority.admit(&candidate, start()).unwrap().signed) }
 }
 
@@ -70,7 +74,7 @@ fn the_files_of_a_disposable_member_serve_a_restart_but_nobody_once_it_is_forgot
 }
 
 #[test]
-fn a_disposable_member_that_was_cut_off_returns_unless_its_invitation_is_revoked() {
+fn a_disposable_member_that_was_cut_off_returns_unless_it_has_neither_a_record_nor_an_invitation() {
     for (away, is_revoked) in [(10 * MINUTE, false), (9 * DAY, false), (10 * MINUTE, true), (9 * DAY, true)] {
         let (_dirs, replicas, mut shared) = pair();
         let (authority, now) = (&replicas[0], start() + away);
@@ -87,7 +91,11 @@ fn a_disposable_member_that_was_cut_off_returns_unless_its_invitation_is_revoked
         let returned = running.renew(authority, now).map(|member| member.certificate.disposable);
         assert_eq!(
             returned,
-            if is_revoked { Err(RenewalError::Ended) } else { Ok(running.certificate.disposable) }
+            if is_revoked && away > DAY {
+                Err(RenewalError::Ended)
+            } else {
+                Ok(running.certificate.disposable)
+            }
         );
     }
 }
@@ -166,4 +174,31 @@ fn machines_of_an_earlier_release_are_converted_only_by_name() {
         names.map(|(service, node)| roll.is_disposable(service, node, None)),
         [true, true, false, false]
     );
+}
+
+#[test]
+fn a_disposable_member_returns_after_a_whole_rotation_that_it_has_missed() {
+    let directory = CaDirectory::new();
+    let authority = directory.init();
+    let files = join(&authority, &invite(&authority, true), "web-1");
+    let running = files.renew(&authority, start()).unwrap();
+    authority.note_absent(&authority.roll().unwrap().disposable).unwrap();
+    (0..3).for_each(|_| drop(authority.rotate(Force::No, start()).unwrap()));
+    assert!([running, files].iter().all(|member| member.ask(&authority, false, start() + MINUTE).is_ok()));
+}
+
+#[test]
+fn a_disposable_invitation_takes_no_name_from_a_lasting_machine() {
+    let directory = CaDirectory::new();
+    let authority = directory.init();
+    let lasting = join(&authority, &invite(&authority, false), "web-1");
+    let replace = |is_disposable| {
+        let mut candidate =
+            candidate(&invite(&authority, is_disposable), "web-1", &MachineKey::random().unwrap());
+        let member = candidate.member.as_mut().unwrap();
+        (member.if_name_is_taken, member.replaces) = (NameClash::Refuse, vec![lasting.key.id()]);
+        authority.admit(&candidate, start())
+    };
+    assert!(matches!(replace(true), Err(CaError::NameTaken { .. })));
+    assert_eq!(replace(false).unwrap().revoked.len(), 1);
 }

@@ -32,7 +32,7 @@ impl Member {
         self.ask(authority, true, now)
     }
 
-    fn ask(
+    pub(super) fn ask(
         &self,
         authority: &Authority,
         is_root_trusted: bool,

@@ -32,7 +32,7 @@ fn a_task_gets_neither_the_name_nor_the_key_of_another_member() {
 }
 
 #[test]
-fn a_forgotten_task_returns_only_while_its_entry_exists() {
+fn a_task_without_a_record_returns_only_while_its_entry_exists() {
     let dir = CaDirectory::new();
     let authority = dir.init();
     let machine = MachineKey::random().unwrap().id();

@@ -245,8 +245,14 @@ impl Hooks {
     /// Postpones all timers by `lag`, the time for which this node was paused.
     pub(super) fn postpone(&mut self, lag: Duration) {
         let timers = std::mem::take(&mut self.timers);
-        self.timers =
-            timers.into_iter().map(|((at, order), action)| ((at.after(lag), order), action)).collect_map();
+        // Forgetting accuses nobody, and on a busy machine the lags of minutes would add up.
+        let delay = |action: &ScheduledAction| {
+            if matches!(action, ScheduledAction::Forget(_)) { Duration::ZERO } else { lag }
+        };
+        self.timers = timers
+            .into_iter()
+            .map(|((at, order), action)| ((at.after(delay(&action)), order), action))
+            .collect_map();
         self.suspicions.values_mut().for_each(|pending| pending.suspicion.postpone(lag));
         self.health.degrade(1);
     }

@@ -298,7 +298,7 @@ impl Machine {
         if self.roster.is_isolated()
             || self.roster.believed_status(gone.id).is_some_and(|one| one.state.is_live())
         {
-            self.hooks.schedule(ScheduledAction::Forget(gone), FORGET_AFTER);
+            self.hooks.schedule(ScheduledAction::Forget(gone), FORGET_AFTER / 10);
             return;
         }
         let is_its_removal = |action: &ScheduledAction| matches!(action, ScheduledAction::Swim(Timer::RemoveDown(one)) if *one == gone);
