@@ -33,7 +33,7 @@ pub const TRUST_TAG: &str = "outrigger.trust";
 /// Tag with which a sidecar announces why its certificate is not valid, while that is so.
 pub const CERTIFICATE_TAG: &str = "outrigger.cert";
 
-/// Tag of a disposable member. Its value means nothing.
+/// Tag of a disposable member. Its value is `machine` or `pod`.
 pub const DISPOSABLE_TAG: &str = "outrigger.disposable";
 
 /// Tag with the port or the address of a member's metrics, or `none`. Without it, they are at [`usual_metrics_address`].

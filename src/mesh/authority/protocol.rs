@@ -67,6 +67,9 @@ pub(super) struct BundleResponse<B> {
     /// The authority has no record of the client's certificate, as after a restore.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_unknown: bool,
+    /// The client is a disposable member whose name has gone to another machine. No ban tells it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_replaced: bool,
 }
 
 /// A signed certificate.

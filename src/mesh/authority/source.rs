@@ -91,6 +91,8 @@ pub struct CheckIn {
     pub server_services: Option<ServerList>,
     /// Whether it has no record of the certificate.
     pub is_unknown: bool,
+    /// Whether the name of this disposable member has gone to another machine.
+    pub is_replaced: bool,
 }
 
 /// A certificate with its key and trusted roots; not verified yet.
@@ -214,7 +216,13 @@ impl CertificateSource {
                 let (authority, facts, roots) =
                     (Arc::clone(authority), material.leaf.info.clone(), roots.to_vec());
                 let bundle = blocking(move || local_bundle(&authority, &facts, &roots)).await?;
-                return Ok(CheckIn { bundle, record: None, server_services: None, is_unknown: false });
+                return Ok(CheckIn {
+                    bundle,
+                    record: None,
+                    server_services: None,
+                    is_unknown: false,
+                    is_replaced: false,
+                });
             }
             Self::Remote(servers) => servers,
         };
@@ -223,14 +231,14 @@ impl CertificateSource {
         let fields = vec![(RECORD_FIELD, "1".to_owned())];
         let request = Outgoing { method: Method::GET, target: &target, fields, body: Bytes::new() };
         let (server, response) = request_any(servers, &call, &request).await?;
-        let BundleResponse { bundle, server_services, record, is_unknown } =
+        let BundleResponse { bundle, server_services, record, is_unknown, is_replaced } =
             serde_json::from_slice(&response).map_err(SourceError::InvalidResponse)?;
         let digest = record.and_then(|digits| u64::from_str_radix(&digits, 16).ok());
         let record = match server {
             EndpointAddress::Tcp(address) => digest.map(|digest| (*address, digest)),
             EndpointAddress::Unix(_) => None,
         };
-        Ok(CheckIn { bundle, record, server_services, is_unknown })
+        Ok(CheckIn { bundle, record, server_services, is_unknown, is_replaced })
     }
 }
 

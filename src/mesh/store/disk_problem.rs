@@ -103,7 +103,8 @@ impl DiskUnavailable {
 
     /// Returns the problem for a node whose log is no part of that of `store`.
     pub(super) fn forked(store: Option<StoreId>) -> Self {
-        let why = "the disk of a server went back in time, and the log of this one disagrees with the others";
+        let why = "the disk of a server went back in time, and the log of this one disagrees with the others: \
+                   writes that only this one has are lost";
         Self::new(DiskProblem::RolledBack, why, RepairAction::NewLog(store))
     }
 

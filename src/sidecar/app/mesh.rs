@@ -235,10 +235,7 @@ impl FactSources {
             Some((FEATURES, features.as_str())),
             ports.as_deref().map(|ports| (PORTS_TAG, ports)),
             metrics.as_deref().map(|at| (METRICS_TAG, at)),
-            self.identity
-                .as_ref()
-                .filter(|identity| identity.is_disposable())
-                .map(|_| (DISPOSABLE_TAG, "yes")),
+            self.identity.as_ref().and_then(|identity| Some((DISPOSABLE_TAG, identity.disposable_tag()?))),
         ];
         let announced = |own_tags: &[Option<_>]| {
             announced_tags(&local.tags, &own_tags.iter().flatten().copied().collect::<Vec<_>>())

@@ -282,13 +282,14 @@ impl AuthorityTask {
 
     /// For [`ReplicaNote::older`].
     fn older_servers(&self) -> Option<Vec<String>> {
-        let status = self.store().map(EmbeddedStore::status).filter(|status| !status.voters.is_empty())?;
-        let view = self.members.as_ref().map(Handle::view).unwrap_or_default();
-        // A server that has just joined has a replica of the authority, but none of the store yet.
+        let (status, view) = (self.store()?.status(), self.members.as_ref()?.view());
         let facts = || view.members.iter().filter_map(|member| member.facts.as_deref());
+        // A server that has just joined is not in the store yet, and one that has just started knows only the record.
+        let held = self.signer.trust().held();
+        let recorded = held.record().current_servers().into_iter().map(|server| server.node.clone());
         let announced = facts().filter(|facts| facts.is_server()).map(|facts| facts.node.to_string());
         let replicas = status.voters.into_iter().chain(status.standbys).map(|replica| replica.node);
-        let mut older: BTreeSet<String> = replicas.chain(announced).collect();
+        let mut older: BTreeSet<String> = replicas.chain(recorded).chain(announced).collect();
         older.retain(|node| !facts().any(|facts| *facts.node == **node && facts.knows_release_0_6()));
         Some(older.into_iter().collect())
     }

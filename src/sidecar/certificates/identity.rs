@@ -117,9 +117,10 @@ impl Identity {
         }
     }
 
-    /// Whether its certificate is that of a disposable member.
-    pub fn is_disposable(&self) -> bool {
-        self.mesh.material().leaf.info.disposable.is_some()
+    /// The value of its tag, if its certificate is that of a disposable member.
+    pub fn disposable_tag(&self) -> Option<&'static str> {
+        let certificate = &self.mesh.material().leaf.info;
+        certificate.disposable.map(|_| if certificate.machine.is_some() { "machine" } else { "pod" })
     }
 
     /// [`Self::invalidity`] for people.

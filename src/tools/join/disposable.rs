@@ -1,12 +1,12 @@
 //! `outrigger invite --make-disposable`, and what a mesh needs before it can have disposable invitations.
 
-use crate::replication::{catch_up, confirm_replication, is_unstarted_founder};
+use crate::replication::{TIMEOUT, catch_up, confirm_replication, is_unstarted_founder, wait_until};
 use outrigger_console::{
     exit,
     failure::Failure,
     output::{note, print_text},
 };
-use outrigger_identity::ca::{Authority, Conversion, NodeName, TokenId};
+use outrigger_identity::ca::{Authority, Conversion, NodeName, ReplicaNote, TokenId};
 use outrigger_rt::clock;
 use outrigger_types::counted;
 
@@ -42,6 +42,10 @@ pub(super) fn make_disposable(authority: &Authority, id: TokenId, earlier: &[Str
 
 /// Refuses if a server could not read a disposable invitation, or none would forget its members.
 pub(super) fn check_servers(authority: &Authority) -> Result<(), Failure> {
+    // A server that has just started does not know the others yet.
+    let is_settled =
+        |note: ReplicaNote| is_unstarted_founder(authority, &note) || note.older == Some(Vec::new());
+    wait_until(TIMEOUT, || Ok(authority.replica_note().is_none_or(is_settled)))?;
     let Some(note) = authority.replica_note() else {
         return Err(Failure::new(
             exit::CONFLICT,

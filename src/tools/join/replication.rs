@@ -88,7 +88,10 @@ fn catch_up_within(authority: &Authority, timeout: Duration) -> Result<bool, CaE
     wait_until(timeout, || Ok(authority.replica_note().is_none_or(|note| note.answered >= request)))
 }
 
-fn wait_until(timeout: Duration, is_done: impl Fn() -> Result<bool, CaError>) -> Result<bool, CaError> {
+pub(crate) fn wait_until(
+    timeout: Duration,
+    is_done: impl Fn() -> Result<bool, CaError>,
+) -> Result<bool, CaError> {
     let deadline = clock::now().after(timeout);
     while !is_done()? {
         if clock::now() >= deadline {
@@ -100,7 +103,7 @@ fn wait_until(timeout: Duration, is_done: impl Fn() -> Result<bool, CaError>) ->
 }
 
 /// Covers an election.
-const TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 /// Each command on a stopped server waits so long. Longer than one read of the store may take.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

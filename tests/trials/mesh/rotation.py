@@ -96,8 +96,8 @@ def check_old_root_is_gone(desk, sidecars, stolen):
     newest = ssl.PEM_cert_to_DER_cert((desk.dir / "root-2.pem").read_text(encoding="ascii"))
     for name, sidecar in sidecars.items():
         wait_for(lambda: trusted(desk, name) == (1, newest), f"{name} trusts only the new root", PHASE_WITHIN_SECONDS)
-        check(issuer(sidecar) == "Outrigger CA mesh.local 2", f"{name} presents a certificate of the new root",
-              issuer(sidecar))
+        check(issuer(sidecar) == "Outrigger CA mesh.local 2, generationQualifier = 1",
+              f"{name} presents a certificate of the new root", issuer(sidecar))
         check(not accepts(sidecar, stolen), f"{name} rejects a certificate of the old root")
 
 

@@ -34,9 +34,10 @@ from harness.releases import last_release
 AT_ONCE = 20
 # Only a broken program reaches them.
 PATIENCE, FORGETTING = 120, 600
-FIRST_CERTIFICATE_SECONDS = 600
-# The record of trust keeps each root, with the signature of its predecessor.
-ROOT_BYTES = 1500
+FIRST_CERTIFICATE_SECONDS, REMOVAL_SECONDS = 600, 25
+ROOT_BYTES, CERTIFICATE_BYTES = 1500, 600
+# Of five members, and of the ports of three authorities.
+LASTING_CERTIFICATES = 8
 
 
 class Site:
@@ -89,14 +90,20 @@ class Site:
         places |= {f"targets of {one.name}": json.dumps(one.get("/v1/members/targets")) for one in [*self.servers, self.caller]}
         return [place for place, text in (places | self.entries()).items() if f'"{name}' in text]
 
+    def stored(self, unit: str) -> int:
+        """Returns the `keys` or `bytes` in the store. They include the records of the authority, which no command lists."""
+        return int(float(re.findall(rf"^outrigger_store_{unit} (.*)", metrics(self.server), re.MULTILINE)[0]))
+
     def wait_until_forgotten(self, name: str) -> None:
         began = time.monotonic()
         wait_for(lambda: not self.knows(name), f"the mesh forgets {name}", FORGETTING, lambda: self.knows(name)[:9], pause=5)
+        # The leader removes their records within this time.
+        time.sleep(REMOVAL_SECONDS)
         check(True, f"the mesh has forgotten {name} after {time.monotonic() - began:.0f} s")
 
     def sizes(self) -> dict[str, int]:
         series = {one.name: [line for line in metrics(one).splitlines() if line[:1] != "#"] for one in (self.server, self.caller)}
-        return {"bytes in the store": sum(len(key) + len(value) for key, value in self.entries().items()),
+        return {"keys in the store": self.stored("keys"), "bytes in the store": self.stored("bytes"),
                 "bytes of the record of trust": (self.server.folder / "identity/trust.json").stat().st_size,
                 "targets": len(self.targets(self.server))} | {f"series of {name}": len(lines) for name, lines in series.items()}
 
@@ -147,8 +154,11 @@ def churn(site: Site, count: int) -> None:
     conditions = [reported(one) for one in [*site.servers, site.caller]]
     check(not any(conditions), "no sidecar reports a condition", conditions)
     for what, size in site.sizes().items():
-        allowance = ROOT_BYTES if what.endswith("trust") else 0
-        check(size <= 1.1 * before[what] + allowance, f"{what}: {before[what]} after {first} members, {size} after {count}")
+        print(f"measured: {what}: {before[what]} after {first} members, {size} after {count}")
+        # The rotation has left a root in the record, and in the store a second certificate of each lasting member.
+        allowance = {"bytes of the record of trust": ROOT_BYTES, "keys in the store": LASTING_CERTIFICATES,
+                     "bytes in the store": LASTING_CERTIFICATES * CERTIFICATE_BYTES}.get(what, 0)
+        check(size <= 1.1 * before[what] + allowance, f"the {what} have not grown with the members")
 
 
 def upgrade(site: Site) -> None:
@@ -199,8 +209,10 @@ def kinds(site: Site) -> None:
     check("stopped" in site.targets(site.server), "it stays a target")
     site.wait_until_forgotten("task")
     site.wait_until_forgotten("cut-off")
+    renewals = cut_off.log.read_text().count("certificate renewed")
     go_on(cut_off.child)
-    wait_for(lambda: any('"cut-off"' in value for value in site.entries().values()), "a member that was cut off returns", PATIENCE)
+    wait_for(lambda: cut_off.log.read_text().count("certificate renewed") > renewals and "cut-off" in site.targets(site.server),
+             "a member that was cut off returns, and registers again", PATIENCE)
     time.sleep(max(0, joined + FIRST_CERTIFICATE_SECONDS + 1 - time.monotonic()))
     task.start(site.processes)
     wait_for(lambda: "was a disposable member" in task.log.read_text(), "the files of the task get no certificate", PATIENCE,

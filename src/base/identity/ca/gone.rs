@@ -4,7 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     sync::Arc,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use serde::{Deserialize, Serialize};
@@ -120,6 +120,15 @@ impl Authority {
     /// Whether this is the certificate of a forgotten member, as of the last merge.
     pub fn has_forgotten(&self, serial: Serial) -> bool {
         self.forgotten.load().contains(&serial)
+    }
+
+    /// Whether this is the certificate of a member whose name has gone to another machine.
+    ///
+    /// # Errors
+    /// As [`Authority::open`].
+    pub fn is_replaced(&self, serial: Serial, now: SystemTime) -> Result<bool, CaError> {
+        let state = self.state()?;
+        Ok(state.leaves.iter().any(|leaf| leaf.serial == serial && state.has_succeeded(leaf, now.into())))
     }
 
     /// Tells the commands which disposable members its server misses.

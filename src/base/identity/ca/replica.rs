@@ -64,7 +64,7 @@ pub struct ReplicaNote {
     /// Names of the voters of the store, and whether each is alive.
     #[serde(default)]
     pub voters: Vec<(String, bool)>,
-    /// Names of the servers that run a release before 0.6, or may. `None` if this one does, or knows no store yet.
+    /// Names of the servers that run a release before 0.6, or may. `None` if this one does, or has no store of its own.
     #[serde(default)]
     pub older: Option<Vec<String>>,
 }

@@ -319,7 +319,17 @@ async fn handle_bundle(
         is_unknown: follows_record
             && (caller.machine.is_some() || caller.disposable.is_some())
             && is_unknown(shared, caller).await,
+        is_replaced: is_replaced(shared, caller).await,
     })
+}
+
+async fn is_replaced(shared: &CaServerState, certificate: &CertificateInfo) -> bool {
+    // Each replaced member is forgotten, which is cheaper to find out.
+    let serial = certificate.serial.parse().ok().filter(|serial| shared.authority.has_forgotten(*serial));
+    let Some(serial) = serial else { return false };
+    let authority = Arc::clone(&shared.authority);
+    let reading = outrigger_rt::spawn_blocking(move || authority.is_replaced(serial, clock::wall()));
+    matches!(reading.await, Ok(Ok(true)))
 }
 
 /// Whether it is certain that no replica has a record of `certificate`, or that they have forgotten its member.

@@ -220,7 +220,7 @@ impl CertificateRenewal {
         let source = self.fetcher.source().await?;
         let answer = source.check_in(material, &self.confirmed_roots).await;
         self.is_deferred = answer.as_ref().is_err_and(SourceError::is_deferred);
-        let is_revoked = answer.as_ref().is_err_and(SourceError::is_revoked);
+        let is_revoked = answer.as_ref().map_or_else(SourceError::is_revoked, |answer| answer.is_replaced);
         if is_revoked || answer.is_ok() {
             let serial = is_revoked.then(|| material.leaf.info.serial.clone());
             self.fetcher.reporter.revocation.record_refusal(serial);
@@ -232,7 +232,7 @@ impl CertificateRenewal {
     }
 
     async fn take_answer(&mut self, answer: CheckIn) -> Result<(), String> {
-        let CheckIn { bundle, record, server_services, is_unknown } = answer;
+        let CheckIn { bundle, record, server_services, is_unknown, .. } = answer;
         let trust = self.fetcher.trust.clone();
         match record {
             Some((server, digest)) => {

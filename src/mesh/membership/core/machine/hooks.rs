@@ -75,6 +75,9 @@ pub(super) struct Hooks {
     pub(super) timers: BTreeMap<(Mono, u64), ScheduledAction>,
     timer_sequence: u64,
     probe: Option<Probe>,
+    /// Its target, if that is of a group whose machines end together. The members that were asked about it are then probably gone,
+    /// too. If their silence slowed this node down, it would find the dead more slowly than they die.
+    pub(super) likely_gone: Option<MemberId>,
     /// The engine's requests to repeat that probe, and the first answer that a member has relayed.
     pub(super) relay_requests: Vec<Header<Identity>>,
     pub(super) relayed_answer: Option<Header<Identity>>,
@@ -388,7 +391,9 @@ impl Hooks {
             0 => 1,
             relays => relays.saturating_sub(probe.nacks),
         });
-        self.health.degrade(missed);
+        if self.likely_gone != Some(target.id) {
+            self.health.degrade(missed);
+        }
         self.round_trips.remove(&target.id);
         self.unanswered.insert(target.id);
         self.touched.insert(target.id);

@@ -241,6 +241,9 @@ impl Machine {
         }
         let is_gossip = matches!(timer, Timer::PeriodicGossip(_));
         let is_indirect_probe = matches!(timer, Timer::SendIndirectProbe { .. });
+        let is_of_group =
+            |id: &MemberId| self.roster.record(*id).is_some_and(|record| record.facts.is_of_group());
+        self.hooks.likely_gone = self.hooks.open_probe().filter(is_of_group);
         self.hooks.sent_swim = false;
         // Notifications here concern this node itself: a probe that was interrupted by a new generation.
         let _ = self.swim.handle_timer(timer, &mut self.hooks);

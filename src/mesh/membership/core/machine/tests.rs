@@ -74,6 +74,24 @@ fn a_dead_member_is_forgotten_after_minutes_only_if_it_is_disposable() {
     );
 }
 
+#[test]
+fn the_silence_of_a_group_of_disposable_machines_does_not_slow_a_member_down() {
+    let score_among = |kind: &str| {
+        let mut one = machine(1);
+        for number in 2..50 {
+            let mut other = machine(number);
+            let tag = (outrigger_types::DISPOSABLE_TAG.to_owned(), kind.to_owned());
+            other.own_record.facts.tags = outrigger_types::Tags::new([tag]);
+            one.merge(other.local_state(), MemberId(number), Mono::ZERO);
+        }
+        while let Some(due) = one.next_deadline().filter(|due| due.since(Mono::ZERO).as_secs() < 10) {
+            one.advance(due);
+        }
+        one.hooks.health.score
+    };
+    assert_eq!(["machine", "pod"].map(score_among), [0, 7]);
+}
+
 /// Members that know each other, and the packets between them. The test decides which packets are delivered.
 struct TestMesh {
     machines: Vec<Machine>,
