@@ -222,7 +222,9 @@ def kinds(site: Site) -> None:
         kill(member.child)
         site.start(member)
         wait_for(lambda: member.call("cart")[0] == 200, f"{member.name} calls after a crash of its sidecar", PATIENCE)
-    check(site.absent() == {"stopped"} and not site.knows("task"), "nobody else is missed", site.absent())
+    check(site.absent() == {"stopped"}, "nobody else is missed", site.absent())
+    # The member that was cut off has repeated old news of the task.
+    site.wait_until_forgotten("task")
 
 
 def main() -> None:
