@@ -391,7 +391,10 @@ impl Hooks {
             0 => 1,
             relays => relays.saturating_sub(probe.nacks),
         });
-        if self.likely_gone != Some(target.id) {
+        if self.likely_gone == Some(target.id) {
+            // Among the dead no answer comes, so nothing else would end the penalty for an earlier lag.
+            self.health.improve();
+        } else {
             self.health.degrade(missed);
         }
         self.round_trips.remove(&target.id);

@@ -78,13 +78,14 @@ fn a_dead_member_is_forgotten_after_minutes_only_if_it_is_disposable() {
 fn the_silence_of_a_group_of_disposable_machines_does_not_slow_a_member_down() {
     let score_among = |kind: &str| {
         let mut one = machine(1);
+        one.hooks.health.degrade(3);
         for number in 2..50 {
             let mut other = machine(number);
             let tag = (outrigger_types::DISPOSABLE_TAG.to_owned(), kind.to_owned());
             other.own_record.facts.tags = outrigger_types::Tags::new([tag]);
             one.merge(other.local_state(), MemberId(number), Mono::ZERO);
         }
-        while let Some(due) = one.next_deadline().filter(|due| due.since(Mono::ZERO).as_secs() < 10) {
+        while let Some(due) = one.next_deadline().filter(|due| due.since(Mono::ZERO).as_secs() < 15) {
             one.advance(due);
         }
         one.hooks.health.score
