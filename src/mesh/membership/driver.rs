@@ -267,6 +267,8 @@ impl Driver {
                         self.compare_with(address);
                     } else if let Event::ProbeOverdue(id) = event {
                         self.probe_over_tcp(id);
+                    } else if let Event::CallDue(id) = event {
+                        self.call_missing(id);
                     }
                 }
             }

@@ -44,7 +44,7 @@ impl EventLog {
                 self.check_duplicate_name(*id, machine);
             }
             Event::ProbeAcked(took) => self.metrics.record_probe(*took),
-            Event::ProbeOverdue(_) => {}
+            Event::ProbeOverdue(_) | Event::CallDue(_) => {}
             Event::ProbeFailed(id) => {
                 tracing::debug!(node = %member_name(*id, machine), "member did not respond to direct or indirect probes");
             }

@@ -64,11 +64,6 @@ impl Facts {
         self.tags.get(DISPOSABLE_TAG).is_some() && !self.is_server()
     }
 
-    /// Whether it is a disposable machine, and no pod.
-    pub(crate) fn is_of_group(&self) -> bool {
-        self.tags.get(DISPOSABLE_TAG) == Some("machine")
-    }
-
     /// Whether it runs release 0.6 or a later one.
     pub fn knows_release_0_6(&self) -> bool {
         self.tags.get(FEATURES).is_some_and(|all| all.split(' ').any(|one| one == KEYS_OF_0_6))

@@ -21,7 +21,7 @@ use super::{
 use crate::{
     MemberId, Needs,
     connection::{CallError, MemberConnector, MemberInfo, SESSION_TIMEOUT, SyncRequest},
-    core::{names::Certified, tuning::Tuning},
+    core::{machine::Presence, names::Certified, tuning::Tuning},
     event_log,
 };
 use outrigger_identity::TlsRefusal;
@@ -194,17 +194,41 @@ impl Driver {
     /// Repeats the probe of `id` over TCP.
     pub(super) fn probe_over_tcp(&mut self, id: MemberId) {
         let Some(status) = self.machine.roster.status_of(id) else { return };
-        // This node may know nothing of a firewall around `id`. But if many members fail together, the servers must not pay a
-        // handshake for each probe.
-        let may_be_blocked = self.machine.num_suspects() <= FEW_SUSPECTS
-            || self.machine.is_behind_firewall()
-            || self.hears_nobody(clock::now());
-        let connector = if may_be_blocked { &self.far_connector } else { &self.connector };
         let limit = self.checks.tuning.ask_timeout() * self.machine.slowdown();
-        let handshake = self.handshake(connector, status.address, limit);
+        let handshake = self.handshake(self.connector_for_probes(), status.address, limit);
         self.peer_sync
             .tasks
             .spawn(async move { TaskResult::Probed { id, outcome: Box::new(handshake.await) } });
+    }
+
+    /// This node may know nothing of a firewall around a member. But if many members fail together, the servers must not pay a
+    /// handshake for each probe.
+    fn connector_for_probes(&self) -> &MemberConnector {
+        let may_be_blocked = self.machine.num_suspects() <= FEW_SUSPECTS
+            || self.machine.is_behind_firewall()
+            || self.hears_nobody(clock::now());
+        if may_be_blocked { &self.far_connector } else { &self.connector }
+    }
+
+    /// Finds out whether `id` is still there.
+    pub(super) fn call_missing(&mut self, id: MemberId) {
+        let Some(status) = self.machine.roster.status_of(id) else {
+            return self.machine.record_presence(id, Presence::Nobody, clock::now());
+        };
+        let handshake = self.handshake(self.connector_for_probes(), status.address, SESSION_TIMEOUT);
+        self.peer_sync
+            .tasks
+            .spawn(async move { TaskResult::Called { id, outcome: Box::new(handshake.await) } });
+    }
+
+    pub(super) fn on_called(&mut self, id: MemberId, outcome: Result<PeerResponse, CallError>) {
+        let presence = match &outcome {
+            Err(CallError::Unreachable(_)) => Presence::Nobody,
+            Ok(response) if response.info.seen.id != id => Presence::Nobody,
+            Ok(_) | Err(_) => Presence::Somebody,
+        };
+        self.on_probed(id, outcome);
+        self.machine.record_presence(id, presence, clock::now());
     }
 
     pub(super) fn on_probed(&mut self, id: MemberId, outcome: Result<PeerResponse, CallError>) {

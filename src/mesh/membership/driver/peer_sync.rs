@@ -38,6 +38,8 @@ const MAX_ROUND_CONNECTIONS: usize = 64;
 pub(super) enum TaskResult {
     /// A probe was repeated over TCP.
     Probed { id: MemberId, outcome: Box<Result<PeerResponse, CallError>> },
+    /// A member was called to see whether it is still there.
+    Called { id: MemberId, outcome: Box<Result<PeerResponse, CallError>> },
     /// The addresses of a seed were resolved for the current round.
     Resolved(Result<Vec<SocketAddr>, String>),
     /// A state exchange of the current round has ended.
@@ -433,6 +435,7 @@ impl Driver {
         match result {
             TaskResult::Nothing => {}
             TaskResult::Probed { id, outcome } => self.on_probed(id, *outcome),
+            TaskResult::Called { id, outcome } => self.on_called(id, *outcome),
             TaskResult::Remembered => self.remembered_revision = Some(0),
             TaskResult::Handshake { id, outcome, vouched } => {
                 self.on_handshake(id, *outcome);

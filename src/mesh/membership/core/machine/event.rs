@@ -68,6 +68,8 @@ pub enum Event {
     ProbeAcked(Duration),
     /// A probe has no answer so far, and should be repeated over TCP.
     ProbeOverdue(MemberId),
+    /// A connection should find out whether the member is still there. `Machine::record_presence` must get the result.
+    CallDue(MemberId),
     /// A probe failed, both directly and through other members.
     ProbeFailed(MemberId),
     /// This node was suspected and has refuted it.

@@ -8,7 +8,7 @@ use std::{
 
 use foca::{Header, Message, Notification, Runtime, Timer};
 
-use super::{Event, Output, identity::Identity};
+use super::{Event, Output, identity::Identity, roll_call::RollCall};
 use crate::core::{
     broadcast::Broadcasts,
     lifeguard::{LocalHealth, Suspicion},
@@ -75,9 +75,6 @@ pub(super) struct Hooks {
     pub(super) timers: BTreeMap<(Mono, u64), ScheduledAction>,
     timer_sequence: u64,
     probe: Option<Probe>,
-    /// Its target, if that is of a group whose machines end together. The members that were asked about it are then probably gone,
-    /// too. If their silence slowed this node down, it would find the dead more slowly than they die.
-    pub(super) likely_gone: Option<MemberId>,
     /// The engine's requests to repeat that probe, and the first answer that a member has relayed.
     pub(super) relay_requests: Vec<Header<Identity>>,
     pub(super) relayed_answer: Option<Header<Identity>>,
@@ -87,6 +84,7 @@ pub(super) struct Hooks {
     pub(super) declared_dead: BTreeMap<MemberId, (u64, Mono)>,
     /// Members that are suspected, as far as this node knows. Every packet to them says so.
     pub(super) suspected: BTreeMap<MemberId, (u64, u16)>,
+    pub(super) roll_call: RollCall,
     pub(super) broadcasts: Broadcasts,
     /// Refutations for the sender of the current packet, which suspects members that have refuted it.
     refutations: Option<(MemberId, Vec<Item>)>,
@@ -391,12 +389,8 @@ impl Hooks {
             0 => 1,
             relays => relays.saturating_sub(probe.nacks),
         });
-        if self.likely_gone == Some(target.id) {
-            // Among the dead no answer comes, so nothing else would end the penalty for an earlier lag.
-            self.health.improve();
-        } else {
-            self.health.degrade(missed);
-        }
+        self.health.degrade(missed);
+        self.roll_call.record_failed_probe(target.id);
         self.round_trips.remove(&target.id);
         self.unanswered.insert(target.id);
         self.touched.insert(target.id);

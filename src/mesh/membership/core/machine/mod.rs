@@ -7,6 +7,7 @@ mod hooks;
 mod identity;
 mod push_pull;
 mod relay;
+mod roll_call;
 mod scan;
 mod tcp_probe;
 
@@ -14,7 +15,10 @@ use std::{collections::BTreeSet, net::SocketAddr, num::NonZeroUsize, time::Durat
 
 use foca::{Config, Foca, Header, Message, NoCustomBroadcast, PeriodicParams, PostcardCodec, Timer};
 
-pub use self::event::{Event, Output, Setup};
+pub use self::{
+    event::{Event, Output, Setup},
+    roll_call::Presence,
+};
 use self::{
     hooks::{Hooks, ScheduledAction},
     identity::{Identity, SwimRng},
@@ -77,6 +81,7 @@ impl Machine {
         let (swim, items) = packet::decode(bytes)?;
         let identity = if swim.is_empty() { None } else { Some(self.validate_swim(sender, swim)?) };
         self.roster.record_packet(now);
+        self.hooks.roll_call.record_packet(sender);
         if self.roster.is_isolated() {
             self.review_isolation();
         }
@@ -241,9 +246,6 @@ impl Machine {
         }
         let is_gossip = matches!(timer, Timer::PeriodicGossip(_));
         let is_indirect_probe = matches!(timer, Timer::SendIndirectProbe { .. });
-        let is_of_group =
-            |id: &MemberId| self.roster.record(*id).is_some_and(|record| record.facts.is_of_group());
-        self.hooks.likely_gone = self.hooks.open_probe().filter(is_of_group);
         self.hooks.sent_swim = false;
         // Notifications here concern this node itself: a probe that was interrupted by a new generation.
         let _ = self.swim.handle_timer(timer, &mut self.hooks);
@@ -254,6 +256,7 @@ impl Machine {
             self.schedule_tcp_probe();
             self.rescale();
             self.ask_outdated();
+            self.call_roll();
         }
         if is_gossip && !self.hooks.sent_swim && self.hooks.broadcasts.has_pending(self.hooks.transmissions())
         {

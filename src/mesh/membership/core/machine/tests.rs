@@ -74,25 +74,6 @@ fn a_dead_member_is_forgotten_after_minutes_only_if_it_is_disposable() {
     );
 }
 
-#[test]
-fn the_silence_of_a_group_of_disposable_machines_does_not_slow_a_member_down() {
-    let score_among = |kind: &str| {
-        let mut one = machine(1);
-        one.hooks.health.degrade(3);
-        for number in 2..50 {
-            let mut other = machine(number);
-            let tag = (outrigger_types::DISPOSABLE_TAG.to_owned(), kind.to_owned());
-            other.own_record.facts.tags = outrigger_types::Tags::new([tag]);
-            one.merge(other.local_state(), MemberId(number), Mono::ZERO);
-        }
-        while let Some(due) = one.next_deadline().filter(|due| due.since(Mono::ZERO).as_secs() < 15) {
-            one.advance(due);
-        }
-        one.hooks.health.score
-    };
-    assert_eq!(["machine", "pod"].map(score_among), [0, 7]);
-}
-
 /// Members that know each other, and the packets between them. The test decides which packets are delivered.
 struct TestMesh {
     machines: Vec<Machine>,
@@ -342,6 +323,55 @@ fn full_state(seen: &[(u64, u64, SwimState)], facts: Vec<FactRecord>) -> FullSta
         standing: *standing,
     });
     FullState { members: seen.collect(), facts }
+}
+
+#[test]
+fn five_survivors_find_a_thousand_dead_within_three_minutes() {
+    let mut mesh = TestMesh::with_servers(5, 3);
+    let dead: Vec<_> = (100..1100).map(|id| (id, 1, SwimState::Alive)).collect();
+    for machine in &mut mesh.machines {
+        machine.merge(full_state(&dead, Vec::new()), MemberId(0), Mono::ZERO);
+    }
+    let mut calls = 0;
+    // Each call takes three seconds, as to a machine that has vanished.
+    for round in 1..=60 {
+        mesh.run(3 * SECOND, |_, _| true);
+        for (at, event) in std::mem::take(&mut mesh.events) {
+            assert!(!matches!(event, Event::Member { id: MemberId(..5), state: MemberState::Dead, .. }));
+            if let Event::CallDue(id) = event {
+                calls += usize::from(id.0 < 5);
+                let presence = if id.0 < 5 { Presence::Somebody } else { Presence::Nobody };
+                mesh.machines[at].record_presence(id, presence, mesh.now);
+            }
+        }
+        if round % 10 == 0 {
+            let state = mesh.machines[0].local_state();
+            mesh.machines[3..].iter_mut().for_each(|one| one.merge(state.clone(), MemberId(0), mesh.now));
+        }
+    }
+    assert_eq!(Vec::from_iter(mesh.machines.iter().map(Machine::num_peers)), [4; 5]);
+    assert!(calls < 500, "{calls} calls to the living");
+}
+
+#[test]
+fn a_server_that_is_cut_off_for_seconds_accuses_only_those_that_it_has_probed() {
+    let mut mesh = TestMesh::with_servers(40, 3);
+    let mut called = BTreeSet::new();
+    for step in 0..400 {
+        let is_cut_off = step < 30;
+        mesh.run(SECOND / 10, |from, to| !is_cut_off || (from != 0 && to != 0));
+        for (at, event) in std::mem::take(&mut mesh.events) {
+            assert!(!matches!(event, Event::Member { id: MemberId(1..), state: MemberState::Dead, .. }));
+            if let Event::CallDue(id) = event {
+                let is_reached = !is_cut_off || (at != 0 && id.0 != 0);
+                called.extend((!is_reached).then_some(id));
+                let presence = if is_reached { Presence::Somebody } else { Presence::Nobody };
+                mesh.machines[at].record_presence(id, presence, mesh.now);
+            }
+        }
+    }
+    assert!(called.len() > 30, "{called:?}");
+    assert!(mesh.machines.iter().filter(|one| one.hooks.own_incarnation > 0).count() < 8);
 }
 
 #[test]
