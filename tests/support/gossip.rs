@@ -540,6 +540,8 @@ impl Mesh {
                         state.send_queue.push((to, packet));
                     }
                 }
+                // As where TCP is blocked, so that these tests show what probes alone achieve.
+                Output::Call(_) | Output::AskServers(_) => {}
                 Output::Event(event) => self.events.push(LoggedEvent { at: self.now, node, event }),
             }
         }

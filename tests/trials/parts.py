@@ -132,6 +132,8 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.CLUSTERS, "addresses"),
         Entry(Lane.CLUSTERS, "false_claims"),
         Entry(Lane.CLUSTERS, "first_call"),
+        Entry(Lane.CLUSTERS, "secrets faults --seed 1 2 3", "secrets faults"),
+        Entry(Lane.CLUSTERS, "secrets release"),
         Entry(Lane.CLUSTERS, "egress --only names_without_a_list list_of_hosts with_preserve_source audit_then_enforce "
                              "without_passthrough"),
         Entry(Lane.ALONE, "stateful", limit_seconds=1200),

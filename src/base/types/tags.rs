@@ -26,6 +26,8 @@ pub const ADDRESS_TAGS: [&str; 8] = [
 
 /// Tag for the ports of a member on a machine whose connections are redirected, or in a mesh with Kubernetes.
 pub const PORTS_TAG: &str = "outrigger.ports";
+/// The word in its value after which the open ports follow.
+pub const OPEN_PORTS: &str = "open";
 
 /// Tag with which the sidecar that holds the certificate authority announces the hash of its trust bundle.
 pub const TRUST_TAG: &str = "outrigger.trust";

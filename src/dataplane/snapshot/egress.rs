@@ -25,8 +25,10 @@ impl MeshSnapshot {
     /// Whether `destination` is on a machine with a sidecar, or a port of a Kubernetes Service, which may be unknown here.
     #[must_use]
     pub fn is_in_mesh(&self, destination: SocketAddr) -> bool {
-        self.passthrough.as_ref().is_some_and(|known| !known.sidecars.at(destination.ip()).is_empty())
-            || self.kubernetes.as_ref().is_some_and(|services| services.at(destination).is_some())
+        self.passthrough.as_ref().is_some_and(|known| {
+            !known.sidecars.known_at(destination.ip()).is_empty()
+                && !known.sidecars.open.contains(&destination)
+        }) || self.kubernetes.as_ref().is_some_and(|services| services.at(destination).is_some())
             || self.is_unassigned(destination)
     }
 

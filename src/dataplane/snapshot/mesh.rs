@@ -188,7 +188,7 @@ impl MeshSnapshot {
     pub fn service_at(&self, address: SocketAddr) -> Option<crate::ServicePort<'_>> {
         let services = self.kubernetes.as_ref()?;
         let is_member =
-            || self.passthrough.as_ref().is_some_and(|all| !all.sidecars.at(address.ip()).is_empty());
+            || self.passthrough.as_ref().is_some_and(|all| !all.sidecars.known_at(address.ip()).is_empty());
         services.at(address).or_else(|| services.at_external(address).filter(|_| !is_member()))
     }
 
@@ -216,7 +216,7 @@ impl MeshSnapshot {
     pub fn has_sidecar(&self, ip: IpAddr, service: &str) -> bool {
         self.passthrough
             .as_ref()
-            .is_some_and(|all| all.sidecars.at(ip).iter().any(|one| *one.service == *service))
+            .is_some_and(|all| all.sidecars.known_at(ip).iter().any(|one| *one.service == *service))
     }
 
     /// The service `name`.

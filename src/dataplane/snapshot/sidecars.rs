@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 use tokio::sync::mpsc;
 
 use outrigger_identity::PeerTls;
@@ -109,11 +109,15 @@ pub struct SidecarLive {
     response: AtomicU64,
     /// The epoch of our newest certificate, with each source address from which that was presented to it.
     presented: Mutex<Vec<(u64, Option<IpAddr>)>>,
+    /// When it was last called, in milliseconds.
+    called_at: AtomicU64,
     /// When it last failed to respond, in milliseconds.
     failed_at: AtomicU64,
     /// When its claim to its address was first tested, and when it may be tested again, in milliseconds.
     first_test: AtomicU64,
     next_test: AtomicU64,
+    /// Whether it has failed such a test while it answered at its own address.
+    is_refuted: AtomicBool,
 }
 
 const KNOWN: u64 = 1;
@@ -153,6 +157,16 @@ impl SidecarLive {
         failed_at == 0 || u128::from(millis(now).saturating_sub(failed_at)) > RETRY_DELAY.as_millis()
     }
 
+    /// Records that it is called at `now`.
+    pub fn record_call(&self, now: Mono) {
+        self.called_at.store(millis(now).max(1), Relaxed);
+    }
+
+    /// When it was last called.
+    pub fn called_at(&self) -> Option<Mono> {
+        Some(self.called_at.load(Relaxed)).filter(|at| *at > 0).map(|at| Mono::from_nanos(at * 1_000_000))
+    }
+
     /// Records that it did not respond at `now`.
     pub fn record_failure(&self, now: Mono) {
         self.failed_at.store(millis(now).max(1), Relaxed);
@@ -163,6 +177,11 @@ impl SidecarLive {
         let now = millis(now).max(1);
         let first = self.first_test.compare_exchange(0, now, Relaxed, Relaxed).err().unwrap_or(now);
         self.next_test.store(now + now.saturating_sub(first).clamp(MIN_TEST_PAUSE, MAX_TEST_PAUSE), Relaxed);
+    }
+
+    /// Records that it does not answer at the address that it claims, although it does at its own.
+    pub fn refute(&self) {
+        self.is_refuted.store(true, Relaxed);
     }
 
     /// Gives one caller the task to present our certificate of this epoch from `source`, unless that is done.
@@ -244,6 +263,10 @@ pub struct Sidecars {
     by_machine: FxHashMap<IpAddr, Vec<Arc<Sidecar>>>,
     /// Sidecars at addresses at which their members were not met. Any member can announce any address.
     claims: FxHashMap<IpAddr, Vec<Arc<Sidecar>>>,
+    /// The listeners at the own addresses of strict members, by their claims. These count until they are refuted.
+    presumed: FxHashMap<(SocketAddr, Arc<str>), SocketAddr>,
+    /// The open ports of strict members that are away.
+    pub open: FxHashSet<SocketAddr>,
     /// Calls that have failed because an address of this machine is not among these.
     pub unannounced: Arc<UnannouncedCalls>,
     /// At these addresses, the lists above may be incomplete.
@@ -256,8 +279,17 @@ pub struct Sidecars {
 }
 
 impl Sidecars {
-    /// The sidecars at `ip`. Of those that only claim it, the one that has last responded there counts.
+    /// The sidecars at `ip`. Of those that only claim it, the one that has last responded there counts, or else a strict one
+    /// that may only be down.
     pub fn at(&self, ip: IpAddr) -> &[Arc<Sidecar>] {
+        match self.known_at(ip) {
+            [] => self.presumed_holder(ip).map(std::slice::from_ref).unwrap_or_default(),
+            sidecars => sidecars,
+        }
+    }
+
+    /// The same without those that only a claim speaks for.
+    pub fn known_at(&self, ip: IpAddr) -> &[Arc<Sidecar>] {
         match self.by_machine.get(&ip) {
             Some(sidecars) => sidecars,
             None => self.holder(ip).map(std::slice::from_ref).unwrap_or_default(),
@@ -272,7 +304,7 @@ impl Sidecars {
     /// The sidecars through which a call to `destination` goes. The metrics of a sidecar must stay readable when its mutual TLS
     /// fails, so its own ports have none.
     pub fn in_front_of(&self, destination: SocketAddr) -> &[Arc<Sidecar>] {
-        if [INBOUND_PORT, METRICS_PORT].contains(&destination.port()) {
+        if [INBOUND_PORT, METRICS_PORT].contains(&destination.port()) || self.open.contains(&destination) {
             &[]
         } else {
             self.at(destination.ip())
@@ -284,20 +316,35 @@ impl Sidecars {
         responses.filter(|(bits, _)| *bits != 0).max_by_key(|(bits, _)| *bits).map(|(_, one)| one)
     }
 
-    /// The sidecars that claim `ip` and should be asked at `now` to prove it.
-    pub fn claims_to_test(&self, ip: IpAddr, now: Mono) -> Vec<Arc<Sidecar>> {
+    fn presumed_holder(&self, ip: IpAddr) -> Option<&Arc<Sidecar>> {
+        self.claims.get(&ip)?.iter().find(|claim| self.main_of(claim).is_some())
+    }
+
+    /// Where to find out whether the sidecar of `claim` is up, if the claim is believed as long as that is unknown.
+    fn main_of(&self, claim: &Sidecar) -> Option<SocketAddr> {
+        let main = self.presumed.get(&(claim.address, Arc::clone(&claim.service)))?;
+        (!claim.live.is_refuted.load(Relaxed)).then_some(*main)
+    }
+
+    /// The sidecars that claim `ip` and should be asked at `now` to prove it. One that is believed until it is refuted comes with
+    /// the listener at its own address.
+    pub fn claims_to_test(&self, ip: IpAddr, now: Mono) -> Vec<(Arc<Sidecar>, Option<SocketAddr>)> {
         let Some(claims) = self.claims.get(&ip) else { return Vec::new() };
         let holder = self.holder(ip);
         let others = claims.iter().filter(|one| holder.is_none_or(|holder| !Arc::ptr_eq(holder, one)));
-        others.filter(|one| one.live.next_test.load(Relaxed) <= millis(now)).cloned().collect()
+        let due = others.filter(|one| one.live.next_test.load(Relaxed) <= millis(now));
+        due.map(|one| (Arc::clone(one), self.main_of(one).filter(|_| holder.is_none()))).collect()
     }
 
-    /// Adds a sidecar at an address that its member claims, unless a sidecar is known there. Those must be added first.
-    pub fn add_claim(&mut self, sidecar: Sidecar) {
+    /// Adds a sidecar at an address that its member claims, unless a sidecar is known there. Those must be added first. `main` is
+    /// the listener of a strict member at its own address.
+    pub fn add_claim(&mut self, sidecar: Sidecar, main: Option<SocketAddr>) {
         let ip = sidecar.address.ip();
         if !ip.is_loopback() && !ip.is_unspecified() && !self.by_machine.contains_key(&ip) {
             let claims = self.claims.entry(ip).or_default();
             if claims.len() < MAX_CLAIMS {
+                self.presumed
+                    .extend(main.map(|main| ((sidecar.address, Arc::clone(&sidecar.service)), main)));
                 claims.push(Arc::new(sidecar));
             }
         }

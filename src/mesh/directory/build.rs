@@ -1,5 +1,6 @@
 //! Builds snapshots. Pure: the same inputs give the same snapshot, without I/O, waiting or tasks.
 
+pub(super) mod addresses;
 pub(super) mod canary;
 pub(super) mod demand;
 pub(super) mod members;

@@ -1,20 +1,18 @@
 //! Watches the members of the mesh and keeps the endpoints that they provide. `build::members` derives the endpoints;
 //! the driver publishes the snapshots.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use rustc_hash::{FxHashMap, FxHashSet};
 use tokio::sync::watch;
 
 use super::{
     DirectoryParams,
+    build::addresses::member_addresses,
     build::demand::Demand,
-    build::members::{
-        DiscoveredEndpoints, FailedInstances, Mismatch, claims, discover_endpoints, failed_instances,
-        sidecars, vacancies,
-    },
+    build::members::{DiscoveredEndpoints, FailedInstances, Mismatch, discover_endpoints, failed_instances},
     build::pods::discover_pods,
-    inputs::{Instances, SidecarListener},
+    inputs::{Instances, MemberAddresses},
     neighbours::NeighbourWatch,
 };
 use outrigger_membership::MembershipView;
@@ -48,15 +46,10 @@ pub(super) struct Discovery {
     pub(super) services: Option<Arc<KubernetesServices>>,
     /// The instances of each service that is discovered in the mesh.
     pub(super) instances: FxHashMap<Arc<str>, Instances>,
-    /// Inbound listeners of the sidecars of the mesh, with their services; empty if no connections are redirected to
-    /// this one.
-    pub(super) sidecars: Vec<SidecarListener>,
-    /// The same at addresses that their members have not proved.
-    pub(super) claims: Vec<SidecarListener>,
+    /// Empty if no connections are redirected to this sidecar.
+    pub(super) addresses: MemberAddresses,
     pub(super) neighbours: Neighbours,
     neighbour_watch: NeighbourWatch,
-    /// Those of members that have gone or are not proved yet.
-    pub(super) vacancies: Vec<(Mono, SocketAddr)>,
     /// Addresses of failed instances as of the last snapshot. Empty for the first snapshot: this process has not seen
     /// any of its endpoints fail.
     failed: FailedInstances,
@@ -132,22 +125,18 @@ impl Discovery {
             }
         }
         self.instances = instances;
-        let sidecars = if params.passthrough.is_some() { sidecars(&self.view) } else { Vec::new() };
-        let claims = if params.passthrough.is_some() { claims(&self.view) } else { Vec::new() };
-        let vacancies =
-            if params.passthrough.is_some() { vacancies(&self.view, &sidecars) } else { Vec::new() };
+        let addresses =
+            params.passthrough.as_ref().map(|_| member_addresses(&self.view, self.services.as_deref()));
+        let addresses = addresses.unwrap_or_default();
         if !is_same(before.as_ref(), self.services.as_ref()) {
             change = ViewChange::Endpoints;
         }
         let neighbours = self.neighbour_watch.update(&self.view);
-        if sidecars != self.sidecars
-            || claims != self.claims
+        if addresses != self.addresses
             || neighbours != self.neighbours
-            || vacancies != self.vacancies
             || (params.passthrough.is_some() && was_awaiting != self.awaits_members())
         {
-            (self.sidecars, self.vacancies, self.neighbours) = (sidecars, vacancies, neighbours);
-            self.claims = claims;
+            (self.addresses, self.neighbours) = (addresses, neighbours);
             change = ViewChange::Endpoints;
         }
         change

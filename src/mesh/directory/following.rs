@@ -10,8 +10,8 @@ use std::{
 use rustc_hash::{FxHashMap, FxHashSet};
 use tokio::sync::mpsc;
 
-use super::DirectoryParams;
-use outrigger_membership::{Handle, Member, MembershipView, Routable};
+use super::{DirectoryParams, build::addresses::is_present};
+use outrigger_membership::{Handle, Holding, Member, MembershipView, Routable};
 use outrigger_snapshot::{ClusterParams, EndpointSource, KubernetesServices, Uncalled};
 use outrigger_types::ZONE;
 
@@ -76,25 +76,34 @@ impl Following {
         for member in others(view).filter(|member| member.addresses().any(|ip| addresses.contains(&ip))) {
             members.extend(member.facts.as_ref().map(|facts| (member.id, Arc::clone(&facts.service))));
         }
+        for holding in holdings(view).filter(|one| one.addresses().any(|ip| addresses.contains(&ip))) {
+            members.entry(holding.member).or_insert_with(|| Arc::clone(&holding.facts.service));
+        }
         membership.update_needs(|needs| (needs.services, needs.members) = (services, members));
         has_changed
     }
 
     fn update_addresses(&mut self, view: &MembershipView) -> bool {
         let (mut members, mut unchecked) = (FxHashMap::default(), FxHashSet::default());
-        for member in others(view) {
-            let Some(facts) = member.facts.as_ref().filter(|facts| facts.secured) else { continue };
-            let Some(listener) = facts.endpoint else { continue };
-            for ip in member.addresses().filter(|ip| !ip.is_loopback()) {
-                members.insert(ip, (Arc::clone(&facts.service), SocketAddr::new(ip, listener.port())));
-                // One that was met only through a server is checked again, at its address.
+        let (mut pending, mut present) = (FxHashSet::default(), FxHashSet::default());
+        for holding in holdings(view) {
+            // One that was met only through a server is checked again, at its address.
+            let is_unchecked = view.member(holding.member).is_some_and(|member| {
                 let has_failed = view.failed_checks.contains(&member.id) && view.follows(member);
                 let is_met = member.is_confirmed && view.is_at(member, member.address.ip());
-                unchecked.extend((!is_met && !has_failed && !view.restarting.contains(member)).then_some(ip));
+                member.state.is_live() && !is_met && !has_failed && !view.restarting.contains(member)
+            });
+            for ip in holding.addresses().filter(|ip| !ip.is_loopback()) {
+                members.insert(ip, (Arc::clone(&holding.facts.service), SocketAddr::new(ip, holding.port())));
+                unchecked.extend(is_unchecked.then_some(ip));
+                pending.extend(holding.hold.is_pending().then_some(ip));
+                present.extend(is_present(holding).then_some(ip));
             }
         }
+        // A member that only announces the address of another delays no call.
+        let is_pending = |ip: &IpAddr| pending.contains(ip) && !present.contains(ip);
         self.addresses.retain(|ip, is_checked| {
-            *is_checked |= !unchecked.contains(ip);
+            *is_checked = !is_pending(ip) && (*is_checked || !unchecked.contains(ip));
             members.contains_key(ip)
         });
         members.retain(|ip, _| self.addresses.get(ip) != Some(&true));
@@ -134,6 +143,10 @@ pub(super) fn time_for_checks(services: &Services, view: &MembershipView) -> Dur
     } else {
         WAIT_FOR_FIRST
     }
+}
+
+fn holdings(view: &MembershipView) -> impl Iterator<Item = &Arc<Holding>> {
+    view.addresses.iter().filter(|holding| view.own != Some(holding.member))
 }
 
 fn others(view: &MembershipView) -> impl Iterator<Item = &Arc<Member>> {

@@ -13,6 +13,28 @@ use outrigger_types::{EndpointAddress, Mono};
 /// The inbound listener of a member, its service, and what it announces about its ports.
 pub type SidecarListener = (SocketAddr, Arc<str>, Option<Box<str>>);
 
+/// An address that a member announces, but at which it was not met.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Claim {
+    /// Its inbound listener there.
+    pub listener: SidecarListener,
+    /// The listener at its own address, if it is strict. The claim then counts until it is refuted.
+    pub main: Option<SocketAddr>,
+}
+
+/// Where members with mutual TLS are.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemberAddresses {
+    /// Their inbound listeners, at the addresses that get no plaintext.
+    pub sidecars: Vec<SidecarListener>,
+    /// The other addresses that they announce.
+    pub claims: Vec<Claim>,
+    /// Inbound listeners of those that have gone or are not proved yet, with the time of their last change; the latest last.
+    pub vacancies: Vec<(Mono, SocketAddr)>,
+    /// The open ports of strict members that are away.
+    pub open: Vec<SocketAddr>,
+}
+
 /// The last known addresses of each name that has had any, sorted.
 pub type Resolved = FxHashMap<Query, Vec<EndpointParams>>;
 
@@ -48,14 +70,10 @@ pub struct Inputs<'a> {
     pub resolved: &'a Resolved,
     /// Endpoints from the mesh, by service.
     pub members: &'a FxHashMap<Arc<str>, Instances>,
-    /// Inbound listeners of sidecars that use mutual TLS, with their services.
-    pub sidecars: &'a [SidecarListener],
-    /// The same listeners at addresses that their members announce, but have not proved.
-    pub claims: &'a [SidecarListener],
+    /// Where members with mutual TLS are.
+    pub addresses: &'a MemberAddresses,
     /// The other sidecars on this machine.
     pub neighbours: &'a Neighbours,
-    /// Inbound listeners of other members that use mutual TLS, with the time of their last change; the latest last.
-    pub vacancies: &'a [(Mono, SocketAddr)],
     /// Whether gossip may still discover more members.
     pub awaits_members: bool,
     /// Tracing of requests.

@@ -26,7 +26,7 @@ pub use build::{
 };
 pub use called_routes::CalledRoutes;
 pub use failed_lookups::{FailedLookup, FailedLookups};
-pub use inputs::{Inputs, Instances, Query, Resolved, SidecarListener};
+pub use inputs::{Claim, Inputs, Instances, MemberAddresses, Query, Resolved, SidecarListener};
 pub use live::LiveTable;
 pub use names::named_route;
 pub use params::{ByNameParams, CanaryShare, DirectoryParams, InFile, LocalServiceParams, PASSTHROUGH};

@@ -7,7 +7,7 @@ use std::{
 
 use rustc_hash::FxHashMap;
 
-use super::{Inputs, reuse::SnapshotCache};
+use super::{Claim, Inputs, reuse::SnapshotCache};
 use outrigger_identity::{
     MeshTls, PeerTls,
     external::{ExternalTls, ExternalTlsParams},
@@ -163,7 +163,8 @@ impl LiveTable {
         }
         let Some(mesh) = inputs.mesh else { return known };
         known.is_discovering = inputs.awaits_members;
-        for &(since, address) in inputs.vacancies {
+        known.open = inputs.addresses.open.iter().copied().collect();
+        for &(since, address) in &inputs.addresses.vacancies {
             let kept = self.vacancies.get(&address.ip()).filter(|kept| kept.since == since).cloned();
             let new = || Arc::new(Vacancy { address, since, is_given_up: false.into() });
             known.vacancies.insert(address.ip(), kept.unwrap_or_else(new));
@@ -182,7 +183,7 @@ impl LiveTable {
         };
         // Members first: their own data is newer than the configuration.
         let mut previous = None;
-        for (address, service, ports) in inputs.sidecars {
+        for (address, service, ports) in &inputs.addresses.sidecars {
             if let UpstreamTls::Mesh(tls) = self.peer(service, mesh) {
                 let occupant =
                     self.occupants.entry(*address).or_insert_with(|| Arc::new(Live::new(Arc::clone(&tls))));
@@ -213,12 +214,12 @@ impl LiveTable {
             }
         }
         let before = std::mem::take(&mut self.claims);
-        for claim @ (address, service, _) in inputs.claims {
+        for Claim { listener: claim @ (address, service, _), main } in &inputs.addresses.claims {
             if let UpstreamTls::Mesh(tls) = self.peer(service, mesh) {
                 let live = before.get(claim).cloned().unwrap_or_default();
                 self.claims.insert(claim.clone(), Arc::clone(&live));
                 let service = Arc::clone(service);
-                known.add_claim(Sidecar { address: *address, service, tls, occupant: None, live });
+                known.add_claim(Sidecar { address: *address, service, tls, occupant: None, live }, *main);
             }
         }
         known.uncalled = Arc::clone(&self.uncalled);

@@ -1,5 +1,5 @@
-//! The data directory of a member, which stores its ID, its generation, its keyring, the latest removals and some
-//! members across restarts. Only one process can use a directory at a time.
+//! The data directory of a member, which stores its ID, its generation, its keyring, the latest removals, some
+//! members and the addresses of strict ones across restarts. Only one process can use a directory at a time.
 
 use std::{
     error::Error as _,
@@ -8,13 +8,13 @@ use std::{
     net::SocketAddr,
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
 };
 
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
-    GossipKey, MemberId, Params, Seed,
+    GossipKey, Holding, MemberId, Params, Seed,
     core::{
         encryption::{Keyring, MAX_KEYS},
         packet::MAX_GENERATION,
@@ -31,6 +31,7 @@ use outrigger_rt::files::{NO_FOLLOW, create_private_directory, inherit_owner, re
 const LOCK_FILE: &str = "lock";
 const NODE_FILE: &str = "node";
 const MEMBERS_FILE: &str = "members";
+const ADDRESSES_FILE: &str = "closed";
 const KEYRING_FILE: &str = "keyring";
 const REMOVALS_FILE: &str = "removals";
 
@@ -183,6 +184,27 @@ impl DataDir {
     /// Stores the members; one call at a time. Blocks.
     pub(super) fn persist_members(&self, members: &Remembered) -> Result<(), DataDirError> {
         self.persist_json(MEMBERS_FILE, members)
+    }
+
+    /// Returns the stored addresses of strict members; none if they cannot be read. Blocks.
+    pub(super) fn load_addresses(&self) -> Vec<Arc<Holding>> {
+        let Some(path) = self.0.as_ref().map(|dir| dir.directory.join(ADDRESSES_FILE)) else {
+            return Vec::new();
+        };
+        // It may be larger than the other files.
+        let stored = outrigger_net::capture::read::<Vec<Holding>>(&path).unwrap_or_else(|error| {
+            tracing::error!(
+                path = %path.display(), %error,
+                "cannot read the addresses of members; calls to those that are down may leave in plaintext"
+            );
+            None
+        });
+        stored.into_iter().flatten().map(Arc::new).collect()
+    }
+
+    /// Stores them; one call at a time. Blocks.
+    pub(super) fn persist_addresses(&self, holdings: &[Arc<Holding>]) -> Result<(), DataDirError> {
+        self.persist_json(ADDRESSES_FILE, &holdings.iter().map(Arc::as_ref).collect::<Vec<&Holding>>())
     }
 
     /// Returns the stored removals; none if they cannot be read, which only keeps this node from passing them on. Blocks.

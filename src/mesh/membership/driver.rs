@@ -1,7 +1,7 @@
 //! Runs one member: handles its sockets and timers, and publishes its view of the mesh. `core` makes the decisions,
 //! `connection.rs` has the TCP connections, and `peer_sync.rs` decides when to connect to which member.
 
-mod identity_checks;
+mod calls;
 mod key_rotation;
 mod notices;
 mod own_address;
@@ -11,7 +11,6 @@ mod requests;
 mod start;
 mod trust_sync;
 mod twins;
-mod vouching;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,6 +35,7 @@ use super::{
         encryption::{Keyring, MAX_SEALED, Opener, Sealer},
         machine::{Event, Machine, Output},
         message::Twin,
+        names::Certified,
         packet,
     },
     data_dir::{DataDir, NodeGeneration},
@@ -43,12 +43,12 @@ use super::{
     queries::Handover,
     remembered::Remembered,
 };
-use identity_checks::IdentityChecks;
 use notices::Notices;
 use outrigger_identity::CertificateInfo;
 use outrigger_net::Stream;
 use outrigger_rt::{DrainWatch, Phase, clock};
 use outrigger_telemetry::metrics::{GossipDrop, GossipKind, GossipSide};
+use outrigger_trust::Trust;
 use outrigger_types::{Mono, OperatorKey};
 use own_address::AddressWatch;
 use peer_sync::{PeerSync, TaskResult};
@@ -97,11 +97,7 @@ struct Driver {
     same_certificate: BTreeSet<MemberId>,
     /// Whether a member has called this node's certificate revoked, and none has accepted it since.
     is_refused_as_revoked: bool,
-    /// When a packet could last be decrypted.
-    heard_at: Mono,
-    /// Whether several other members were already silent at that time.
-    heard_in_partition: bool,
-    /// Whether that was so when the view was published. Otherwise a packet causes no search through the members.
+    /// Whether several members were silent when the view was published. Otherwise a packet causes no search through the members.
     may_miss_several: bool,
     sealer: Sealer,
     opener: Opener,
@@ -111,10 +107,10 @@ struct Driver {
     trust_sync: TrustSync,
     /// The revision of the view that `remembered` has seen; `None` while it is being written.
     remembered_revision: Option<u64>,
+    /// The same for the addresses of members.
+    addresses_revision: Option<u64>,
     udp: UdpSocket,
     udp_test: UdpTest,
-    /// The announced addresses from which packets of their members have arrived.
-    packet_sources: BTreeMap<MemberId, IpAddr>,
     journal: EventLog,
     connector: MemberConnector,
     /// The same with detours through the servers.
@@ -122,7 +118,10 @@ struct Driver {
     /// `None` to follow all members.
     needs: watch::Sender<Option<Needs>>,
     peer_sync: PeerSync,
-    checks: IdentityChecks,
+    /// Members that somebody wants checked.
+    requested: watch::Sender<BTreeSet<MemberId>>,
+    /// Whether somebody waits for the checks that run.
+    are_checks_awaited: bool,
     sessions: JoinSet<SessionOutcome>,
     limiter: SessionLimiter,
     requests_tx: mpsc::Sender<InboundRequest>,
@@ -155,13 +154,13 @@ impl Driver {
         mut drain: DrainWatch,
     ) {
         let mut buffer = vec![0; MAX_SEALED + 1];
-        let (mut needs, mut requested) = (self.needs.subscribe(), self.checks.requested.subscribe());
+        let (mut needs, mut requested) = (self.needs.subscribe(), self.requested.subscribe());
         self.publish_facts();
         if let Some(before) = self.remembered.own.filter(|before| *before != self.twins.own.address) {
             self.compare_with(before);
         }
         loop {
-            if self.flush() {
+            while self.flush() {
                 self.start_due_tasks();
             }
             // Publishes changes soon, whatever else is due.
@@ -194,11 +193,11 @@ impl Driver {
                 Ok(()) = needs.changed() => {
                     // First, so that the members learn of their new caller during their checks.
                     self.publish_facts();
-                    self.checks.are_awaited = true;
+                    self.are_checks_awaited = true;
                     self.start_due_tasks();
                 }
                 Ok(()) = requested.changed() => {
-                    self.checks.are_awaited = true;
+                    self.are_checks_awaited = true;
                     self.start_due_tasks();
                 }
                 _ = ticks.tick() => {
@@ -234,15 +233,14 @@ impl Driver {
                 Ok(_) if self.twins.own.is_copy => {}
                 Ok((sender, packet)) => {
                     self.dirty |= self.unreached.take().is_some() || self.view.borrow().hears_nobody;
-                    self.heard_at = clock::now();
-                    self.heard_in_partition =
-                        self.may_miss_several && self.view.borrow().misses_several(self.heard_at);
-                    self.udp_test.record_packet(sender, self.heard_at);
-                    self.note_source(sender, source.ip());
+                    let now = clock::now();
+                    let misses_several = self.may_miss_several && self.view.borrow().misses_several(now);
+                    self.udp_test.record_packet(sender, now);
                     self.note_packet(sender, packet::trust_digest(&packet));
                     if self.machine.receive(sender, &packet, clock::now()).is_err() {
                         self.journal.metrics.record_drop(GossipDrop::Decode);
                     }
+                    self.machine.hear(sender, source.ip(), misses_several, now);
                 }
                 Err(reason) => self.journal.count_drop(reason),
             }
@@ -259,16 +257,14 @@ impl Driver {
                 // Not even its leave, which would end the original for the others.
                 _ if self.twins.own.is_copy => {}
                 Output::Send { to, packet } => self.send_packet(&packet, to),
+                Output::Call(call) => self.start_call(call),
+                Output::AskServers(id) => self.ask_servers(id),
                 Output::Event(event) => {
                     has_changed |= matches!(event, Event::Member { .. } | Event::Fact { .. });
                     self.dirty |= !matches!(event, Event::ProbeAcked(_)) || self.shows_failed_probes();
                     self.journal.record(&event, &self.machine, clock::wall());
                     if let Event::DuplicateId(address) = event {
                         self.compare_with(address);
-                    } else if let Event::ProbeOverdue(id) = event {
-                        self.probe_over_tcp(id);
-                    } else if let Event::CallDue(id) = event {
-                        self.call_missing(id);
                     }
                 }
             }
@@ -334,15 +330,13 @@ impl Driver {
             view.is_isolated = false;
         }
         view.same_certificate = self.same_certificate.iter().copied().collect();
-        view.failed_checks = self.checks.failed();
-        view.only_heard =
-            view.failed_checks.iter().copied().filter(|id| self.was_heard_at_its_address(*id)).collect();
         view.revoked = self.revoked.iter().copied().collect();
         view.drop_succeeded();
-        view.hears_nobody = !view.unanswered.is_empty() && self.has_lost_all(clock::now());
         // One member could say that of anybody.
         view.is_shut_out = self.is_refused_as_revoked
-            && (self.hears_nobody(clock::now()) || view.is_isolated || view.count(MemberState::Alive) <= 1);
+            && (self.machine.hears_nobody(clock::now())
+                || view.is_isolated
+                || view.count(MemberState::Alive) <= 1);
         view.is_shut_out |= self.is_banned();
         (view.copies, view.original) = (self.twins.copies(), self.twins.original);
         view
@@ -372,7 +366,8 @@ impl Driver {
             (view.join_state, view.join_problem) = (JoinState::Trying, Some(problem.into()));
             view.join_obstacle = JoinObstacle::Other;
         }
-        view.restarting = self.notices.update_restarting(&view, clock::now());
+        self.release_removed();
+        self.machine.complete_view(&mut view, clock::now());
         let usage = key_rotation::key_usage(&self.keyring, &view);
         if **self.keys.borrow() != usage {
             self.keys.send_replace(Arc::new(usage));
@@ -391,8 +386,8 @@ impl Driver {
     /// Publishes the current facts of this node with the services that it calls, and follows those. A server follows all.
     fn publish_facts(&mut self) {
         let facts = self.local_facts.borrow_and_update().clone();
-        let needs = self.needs.borrow().clone().filter(|_| !facts.is_server());
-        let tags = match &needs {
+        let needs = self.needs.borrow().clone();
+        let tags = match needs.as_ref().filter(|_| !facts.is_server()) {
             Some(needs) => with_calls(&facts.tags, &needs.called_services()),
             None => facts.tags.clone(),
         };
@@ -405,6 +400,26 @@ impl Driver {
         if is_urgent {
             self.published_at = Mono::ZERO;
             self.introduce();
+        }
+    }
+
+    fn follow(&mut self, mut needs: Option<Needs>) {
+        let certified =
+            self.connector.mesh.as_ref().and_then(|mesh| Certified::of(&mesh.material().leaf.info));
+        self.machine.roster.certify(self.twins.own.id, None, certified.clone());
+        let own = &self.machine.own_record().facts;
+        // With the certificate of another node, this may be a copy of it. The two only notice that when they meet.
+        if let Some(needs) = needs.as_mut().filter(|_| certified.is_some_and(|given| given.node != own.node))
+        {
+            needs.partners.insert(Arc::clone(&own.service));
+        }
+        self.machine.follow(needs);
+    }
+
+    /// Skips the pause before the next view when the checks have ended that somebody waits for.
+    fn publish_if_awaited(&mut self) {
+        if !self.machine.is_checking() && std::mem::take(&mut self.are_checks_awaited) {
+            self.published_at = Mono::ZERO;
         }
     }
 
@@ -444,13 +459,12 @@ impl Driver {
         let refresh = (self.machine.num_peers() / MEMBERS_PER_REFRESH_TICK) as u32;
         if self.ticks.is_multiple_of(refresh.clamp(REFRESH_TICKS[0], REFRESH_TICKS[1])) {
             self.udp_test.retain(|id| self.machine.state(id).is_some());
-            self.packet_sources.retain(|id, _| self.machine.state(*id).is_some_and(MemberState::is_live));
+            let can_remove = self.connector.trust.as_ref().is_some_and(Trust::is_expected);
+            self.machine.expire_addresses(can_remove, clock::now());
             self.dirty = true;
         }
         if self.ticks.is_multiple_of(NAME_CHECK_TICKS) {
-            for id in self.machine.roster.misnamed() {
-                self.checks.requested.send_if_modified(|requested| requested.insert(id));
-            }
+            self.machine.request_checks(self.machine.roster.misnamed().collect::<Vec<_>>());
         }
         self.tend_twins();
         if self.twins.own.is_copy {
@@ -463,6 +477,7 @@ impl Driver {
         }
         self.follow_address();
         self.remember_members();
+        self.store_addresses();
         self.tend_record();
         self.reconnect_servers(clock::now());
         self.start_due_tasks();
@@ -489,8 +504,25 @@ impl Driver {
         });
     }
 
+    /// Stores the addresses of strict members, if they have changed.
+    fn store_addresses(&mut self) {
+        let addresses = self.machine.addresses();
+        let revision = addresses.revision();
+        if self.addresses_revision.take_if(|stored| *stored != revision).is_none() {
+            return;
+        }
+        let (data_dir, holdings) = (Arc::clone(&self.data_dir), addresses.stored());
+        self.peer_sync.tasks.spawn_blocking(move || {
+            if let Err(error) = data_dir.persist_addresses(&holdings) {
+                tracing::error!(%error, "cannot write the addresses of members to mesh.data_dir; after a restart, calls to those that are down may leave in plaintext");
+            }
+            TaskResult::AddressesStored(revision)
+        });
+    }
+
     /// Leaves the mesh. Sends several leave messages to different members.
     async fn leave(&mut self, buffer: &mut [u8]) {
+        self.store_addresses();
         self.machine.leave(clock::now(), unix_micros(clock::wall()));
         self.flush();
         for _ in 0..LEAVE_REPEATS {

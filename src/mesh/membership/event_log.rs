@@ -44,7 +44,14 @@ impl EventLog {
                 self.check_duplicate_name(*id, machine);
             }
             Event::ProbeAcked(took) => self.metrics.record_probe(*took),
-            Event::ProbeOverdue(_) | Event::CallDue(_) => {}
+            Event::CheckFailed { id, reason } => {
+                let node = member_name(*id, machine);
+                if machine.roster.is_unlocated(*id) {
+                    tracing::warn!(%node, reason = %reason, "member does not respond at the address that it announces");
+                } else {
+                    tracing::warn!(%node, reason = %reason, "member has not proved its identity; not sending requests to it");
+                }
+            }
             Event::ProbeFailed(id) => {
                 tracing::debug!(node = %member_name(*id, machine), "member did not respond to direct or indirect probes");
             }

@@ -21,6 +21,7 @@ mod udp_test;
 
 pub use self::{
     core::{
+        addresses::{Hold, Holding, Whereabouts},
         fact::{AppProtocol, Facts, Health, StoreRole},
         message::{Notice, Usage},
         needs::Needs,

@@ -104,7 +104,8 @@ impl Follower {
         let (view, snapshot) = (Arc::clone(&self.members.borrow()), self.cell.load());
         let members = view.members.iter().chain(&view.restarting).flat_map(|member| member.addresses());
         let sidecars = snapshot.passthrough.iter().flat_map(|known| known.sidecars.machines());
-        let all = members.chain(sidecars).map(|ip| ip.to_canonical());
+        let held = view.addresses.iter().flat_map(|holding| holding.addresses());
+        let all = members.chain(held).chain(sidecars).map(|ip| ip.to_canonical());
         all.filter(|ip| !ip.is_loopback() && !ip.is_unspecified()).collect()
     }
 

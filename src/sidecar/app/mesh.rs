@@ -31,7 +31,7 @@ use outrigger_rt::{Phase, clock};
 use outrigger_snapshot::{AnnouncedPorts, Protocol, Redirection, SnapshotCell};
 use outrigger_types::{
     ADDRESS_TAGS, ALL_FEATURES, ALT_ADDRESS, BASIC_FEATURES, CERTIFICATE_TAG, DISPOSABLE_TAG,
-    EndpointAddress, FEATURES, METRICS_TAG, Mono, PORTS_TAG, usual_metrics_address,
+    EndpointAddress, FEATURES, METRICS_TAG, Mono, OPEN_PORTS, PORTS_TAG, usual_metrics_address,
 };
 
 /// Interval at which the announced facts are updated.
@@ -117,6 +117,21 @@ pub(super) fn start(mut membership: Membership, sources: FactSources, process: &
     handle
 }
 
+/// Adds as many `open` ports as fit. Callers go on reaching those while this sidecar is down.
+fn ports_tag(ports: &AnnouncedPorts, open: &[u16]) -> String {
+    let mut tag = ports.to_string();
+    let words = open.iter().filter(|_| ports.redirection == Redirection::All).enumerate();
+    for word in
+        words.map(|(at, port)| if at == 0 { format!(" {OPEN_PORTS} {port}") } else { format!(" {port}") })
+    {
+        if tag.len() + word.len() > fact::MAX_NAME {
+            break;
+        }
+        tag += &word;
+    }
+    tag
+}
+
 /// The value of [`METRICS_TAG`] for the listener at `bound`; `None` if it is where others expect it.
 fn metrics_tag(bound: Option<SocketAddr>, gossip: SocketAddr) -> Option<String> {
     let reachable = bound.filter(|bound| !bound.ip().is_loopback() || gossip.ip().is_loopback());
@@ -194,9 +209,10 @@ impl FactSources {
         let bundle = self.state.running().bundle;
         let (listeners, local) = (&bundle.listeners, &bundle.directory.local);
         let redirection = match listeners.transparent {
+            true if self.inbound.is_none() => Redirection::Nothing,
+            true if listeners.mtls.is_strict() => Redirection::All,
             // A pod has no neighbours, and no port that could move.
             _ if local.all_ports => return None,
-            true if listeners.mtls.is_strict() => Redirection::All,
             true => Redirection::Application,
             false if self.cell.load().inbound.neighbours.is_captured => Redirection::Nothing,
             false if self.inbound.is_some() && self.cell.load().kubernetes.is_some() => Redirection::Nothing,
@@ -225,7 +241,7 @@ impl FactSources {
             None => BASIC_FEATURES.to_owned(),
         };
         let invalidity = self.identity.as_ref().and_then(|identity| identity.invalidity(clock::wall()));
-        let ports = self.ports().map(|ports| ports.to_string());
+        let ports = self.ports().map(|ports| ports_tag(&ports, &bundle.listeners.mtls.open_ports));
         let metrics =
             metrics_tag(addresses.metrics, gossip).filter(|_| local.tags.get(METRICS_TAG).is_none());
         let own_tags = [

@@ -114,7 +114,7 @@ def metrics(member: Joined) -> str:
 
 def reported(member: Joined) -> list[str]:
     """The conditions on which the shipped alerts fire."""
-    return re.findall(r"^outrigger_condition\{(.*)\} [1-9]", metrics(member), re.MULTILINE)
+    return re.findall(r'^outrigger_condition\{(.*severity="(?:error|warning)".*)\} [1-9]', metrics(member), re.MULTILINE)
 
 
 def rotation(site: Site) -> Iterator[None]:

@@ -108,7 +108,9 @@ async fn decide(worker: Rc<Worker>, syn: HeldSyn) {
     if worker.clients.is_held(Direction::Outbound) || worker.snapshot.peek().awaits_kubernetes() {
         return;
     }
-    intercept::wait_for_sidecars(&worker, destination).await;
+    if !intercept::wait_for_sidecars(&worker, destination).await {
+        return syn.fail(io::ErrorKind::TimedOut);
+    }
     let mut intercepted = Intercepted::new(destination, client, CalledPort::Unknown);
     intercepted.choose_source(&worker.limits.peek());
     let Some(plan) = plan(&worker.snapshot.load(), intercepted) else { return };

@@ -137,7 +137,10 @@ pub(super) async fn admit_to(
                 ControlFlow::Break(action) => return action,
             }
         }
-        wait_for_sidecars(worker, destination).await;
+        if !wait_for_sidecars(worker, destination).await {
+            tracing::debug!(%destination, "redirected connection rejected: the member at its address could not be checked");
+            return InterceptAction::Refused;
+        }
     }
     let snapshot = worker.snapshot.load();
     let Some(passthrough) = &snapshot.passthrough else { return InterceptAction::Http(None) };
@@ -190,10 +193,14 @@ async fn wait_for_service(
     }
 }
 
-/// Waits until it is known whether `destination` has a sidecar. Takes a few seconds at most, and mostly no time.
-pub(super) async fn wait_for_sidecars(worker: &Worker, destination: SocketAddr) {
+/// Waits until it is known whether `destination` has a sidecar. Takes a few seconds at most, and mostly no time. Returns false if it
+/// stays unknown.
+pub(super) async fn wait_for_sidecars(worker: &Worker, destination: SocketAddr) -> bool {
     wait_for_members(worker).await;
-    first_call::wait_for_checks(worker, destination.ip()).await;
+    wait_for_new_member(worker, destination).await;
+    if !first_call::wait_for_checks(worker, destination.ip()).await {
+        return false;
+    }
     let claims = worker
         .snapshot
         .peek()
@@ -204,7 +211,7 @@ pub(super) async fn wait_for_sidecars(worker: &Worker, destination: SocketAddr) 
     if !claims.is_empty() {
         Box::pin(sidecar_tunnel::test_claims(&claims, worker.pools.handshakes())).await;
     }
-    wait_for_new_member(worker, destination).await;
+    true
 }
 
 /// Waits until the other members of the mesh are known, at most during the first seconds of the process. Otherwise
@@ -217,14 +224,15 @@ async fn wait_for_members(worker: &Worker) {
     }
 }
 
-/// Waits until the sidecar of `destination` is known, if one listens where a member has just come or gone. Addresses of
+/// Waits until a member is known at `destination`, if a sidecar listens where one has just given up its address. Addresses of
 /// containers are reused at once, and the connection would be sent in plaintext.
 async fn wait_for_new_member(worker: &Worker, destination: SocketAddr) {
     let ip = destination.ip();
     let find = || {
         let snapshot = worker.snapshot.load();
         let known = &snapshot.passthrough.as_ref()?.sidecars;
-        known.vacancies.get(&ip).filter(|_| known.at(ip).is_empty()).cloned()
+        let is_known = known.announcing(ip).is_some() || known.uncalled.members.contains_key(&ip);
+        known.vacancies.get(&ip).filter(|_| !is_known).cloned()
     };
     // Wrong firewall rules lead the look itself back here.
     let Some(vacancy) = find().filter(|vacancy| vacancy.address != destination) else { return };

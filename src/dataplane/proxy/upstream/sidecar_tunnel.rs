@@ -292,12 +292,25 @@ pub(crate) async fn query_accepted_ports(
 }
 
 /// Asks each of `claims` at the address that it claims. A response proves the claim, because the sidecar has shown its
-/// certificate there. Takes at most a second. Cancel-safe.
-pub(crate) async fn test_claims(claims: &[Arc<Sidecar>], handshakes: &TlsMetrics) {
-    join_all(claims.iter().map(|sidecar| async move {
+/// certificate there. Silence refutes it only if the sidecar answers at its own address, which comes with the claim where that
+/// matters. Takes at most three seconds. Cancel-safe.
+pub(crate) async fn test_claims(claims: &[(Arc<Sidecar>, Option<SocketAddr>)], handshakes: &TlsMetrics) {
+    let answers = async |sidecar: &Sidecar| {
         let query = send_request(sidecar, ForwardRequest::Query, None, handshakes, QUERY_TIMEOUT);
-        if !matches!(tokio::time::timeout(QUERY_TIMEOUT, query).await, Ok(Ok(_))) {
+        matches!(tokio::time::timeout(QUERY_TIMEOUT, query).await, Ok(Ok(_)))
+    };
+    join_all(claims.iter().map(|(sidecar, main)| async move {
+        if !answers(sidecar).await {
             tracing::debug!(sidecar = %sidecar.address, service = %sidecar.service, "an announced address is not proved");
+            let (service, tls) = (Arc::clone(&sidecar.service), Arc::clone(&sidecar.tls));
+            let main = main.map(|address| Sidecar { address, service, tls, occupant: None, live: Arc::default() });
+            // The sidecar may have started in between.
+            if let Some(main) = main
+                && answers(&main).await
+                && !answers(sidecar).await
+            {
+                sidecar.live.refute();
+            }
         }
         sidecar.live.record_test(clock::now());
     }))
@@ -374,6 +387,7 @@ async fn send_request(
         sidecar.live.record_response(response.accepted_ports, clock::now());
         return Ok(Some((stream, response)));
     }
+    sidecar.live.record_call(clock::now());
     let stream = net::dial_from(source, sidecar.address, limit).await?;
     let started = clock::now();
     let secured = tls::connect_onward(stream, &sidecar.tls, limit).await;

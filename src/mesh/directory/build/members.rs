@@ -1,6 +1,6 @@
 //! Derives the endpoints of services from the members of the mesh. Pure; `directory::discovery` watches the members.
 
-use std::{borrow::Borrow, cmp::Reverse, net::SocketAddr, sync::Arc};
+use std::{borrow::Borrow, cmp::Reverse, sync::Arc};
 
 use rustc_hash::{FxHashMap, FxHashSet};
 
@@ -8,7 +8,7 @@ use super::demand::Demand;
 use crate::inputs::Instances;
 use outrigger_membership::{Facts, Health, Member, MemberId, MemberState, MembershipView, Routable};
 use outrigger_snapshot::{ClusterParams, EndpointParams, EndpointSource, ReportedHealth, UpstreamTlsParams};
-use outrigger_types::{ADDRESS_TAGS, ALT_ADDRESS, EndpointAddress, Mono, PORTS_TAG, Tags};
+use outrigger_types::{EndpointAddress, Tags};
 
 /// A member that is no endpoint of its service, because only one of the two uses mutual TLS.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -107,86 +107,6 @@ fn reported_health(service: &ClusterParams, instances: &[Candidate<'_>]) -> Vec<
         health
     };
     instances.iter().map(report).collect()
-}
-
-/// Inbound listeners of the sidecars that use mutual TLS and were met or heard at that IP address, with the service in their
-/// certificate. Sorted by address, and then the latest first: a member that was killed seems alive for some seconds after
-/// another has got its address.
-pub(crate) fn sidecars(view: &MembershipView) -> Vec<crate::inputs::SidecarListener> {
-    let entry = |member: &Member, (facts, endpoint): (&Facts, SocketAddr)| {
-        let ports: Option<Box<str>> = facts.tags.get(PORTS_TAG).map(Box::from);
-        (endpoint, (member.state, Reverse(member.since)), Arc::clone(&facts.service), ports)
-    };
-    let mut found = Vec::new();
-    for member in view.members.iter().chain(&view.restarting) {
-        let listener = secured_listener(member).filter(|(_, at)| view.is_at(member, at.ip()));
-        found.extend(listener.map(|listener| entry(member, listener)));
-    }
-    // Calls to these succeed with mutual TLS, or fail. They displace no sidecar that has proved its identity.
-    for member in view.only_heard.iter().filter_map(|id| view.member(*id)) {
-        if found.iter().all(|(at, ..)| at.ip() != member.address.ip()) {
-            let listener = unproved_listener(member, view).filter(|(_, at)| at.ip() == member.address.ip());
-            found.extend(listener.map(|listener| entry(member, listener)));
-        }
-    }
-    found.sort();
-    found.into_iter().map(|(at, _, service, ports)| (at, service, ports)).collect()
-}
-
-/// The same listeners at all other addresses that their members announce. Nobody has proved these. Sorted.
-pub(crate) fn claims(view: &MembershipView) -> Vec<crate::inputs::SidecarListener> {
-    let mut found = Vec::new();
-    for member in view.members.iter().chain(&view.restarting) {
-        let Some((facts, endpoint)) = secured_listener(member).or_else(|| unproved_listener(member, view))
-        else {
-            continue;
-        };
-        let further = ADDRESS_TAGS
-            .into_iter()
-            .chain([ALT_ADDRESS])
-            .filter_map(|name| facts.tags.get(name)?.parse().ok());
-        let main = Some(endpoint.ip()).filter(|ip| !view.is_at(member, *ip));
-        for ip in main.into_iter().chain(further) {
-            let ports: Option<Box<str>> = facts.tags.get(PORTS_TAG).map(Box::from);
-            found.push((SocketAddr::new(ip, endpoint.port()), Arc::clone(&facts.service), ports));
-        }
-    }
-    found.sort();
-    found.dedup_by(|later, first| later.0 == first.0 && later.1 == first.1);
-    found
-}
-
-/// The facts and the inbound listener of `member`, if it can be reached with mutual TLS.
-fn secured_listener(member: &Member) -> Option<(&Facts, SocketAddr)> {
-    let facts = member.facts.as_deref().filter(|facts| facts.secured)?;
-    // Connections are still redirected to a sidecar that is draining.
-    let is_reachable = member.routable != Routable::No || (facts.is_draining && member.is_confirmed);
-    Some((facts, facts.endpoint.filter(|_| is_reachable && member.state != MemberState::Left)?))
-}
-
-/// The same for a live member that this sidecar calls, and that has failed its check.
-fn unproved_listener<'a>(member: &'a Member, view: &MembershipView) -> Option<(&'a Facts, SocketAddr)> {
-    if !member.state.is_live() || !view.failed_checks.contains(&member.id) || !view.follows(member) {
-        return None;
-    }
-    let facts = member.facts.as_deref().filter(|facts| facts.secured)?;
-    Some((facts, facts.endpoint?))
-}
-
-/// Inbound listeners at the gossip addresses of the members that use mutual TLS and are not among `sidecars`, after the time
-/// of their last change of state. Sorted.
-pub(crate) fn vacancies(
-    view: &MembershipView,
-    sidecars: &[crate::inputs::SidecarListener],
-) -> Vec<(Mono, SocketAddr)> {
-    let listener = |member: &Arc<Member>| {
-        let endpoint = member.facts.as_deref().filter(|facts| facts.secured)?.endpoint?;
-        (endpoint.ip() == member.address.ip()).then_some((member.since, endpoint))
-    };
-    let mut found: Vec<_> = view.members.iter().filter_map(listener).collect();
-    found.retain(|(_, address)| sidecars.binary_search_by_key(address, |(at, ..)| *at).is_err());
-    found.sort_unstable();
-    found
 }
 
 /// Addresses of failed instances, by service.

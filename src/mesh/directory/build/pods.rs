@@ -9,9 +9,9 @@ use std::{
 
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::members;
+use super::addresses;
 use crate::inputs::{Instances, SidecarListener};
-use outrigger_membership::{Facts, Member, MemberState, MembershipView, Routable};
+use outrigger_membership::{Facts, Holding, Member, MemberState, MembershipView, Routable};
 use outrigger_snapshot::{
     AnnouncedPorts, ClusterParams, EndpointParams, EndpointSource, KubernetesServices, Redirection,
     ReportedHealth, ServicePort,
@@ -64,10 +64,16 @@ fn sidecars(view: &MembershipView) -> Sidecars<'_> {
 
 /// The inbound listeners of the members outside the cluster. Anybody can start a pod, so what those announce does not count.
 fn machines(view: &MembershipView) -> Vec<SidecarListener> {
-    let mut found = members::sidecars(view);
+    let holdings: Vec<&Holding> = view.addresses.iter().map(Arc::as_ref).collect();
+    let mut found = addresses::sidecars(view, &holdings);
     found.retain(|(_, service, _)| !is_of_cluster(service));
     let taken: FxHashSet<IpAddr> = found.iter().map(|(listener, ..)| listener.ip()).collect();
-    found.extend(members::claims(view).into_iter().filter(|(listener, ..)| !taken.contains(&listener.ip())));
+    found.extend(
+        addresses::claims(&holdings)
+            .into_iter()
+            .map(|claim| claim.listener)
+            .filter(|(listener, ..)| !taken.contains(&listener.ip())),
+    );
     // Gossip may be wrong about a death, or a member may not be checked yet. The calls must not be plaintext then.
     let may_be_there =
         |one: &&Arc<Member>| one.state == MemberState::Dead || (one.state.is_live() && !one.is_confirmed);

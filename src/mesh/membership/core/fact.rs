@@ -1,10 +1,15 @@
 //! Facts that a member publishes about itself. Other members cannot change them, so there are no conflicts.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
-use outrigger_types::{DISPOSABLE_TAG, FEATURES, KEYS_OF_0_6, TRUST_TAG, Tags};
+use outrigger_types::{
+    ADDRESS_TAGS, ALT_ADDRESS, DISPOSABLE_TAG, FEATURES, KEYS_OF_0_6, OPEN_PORTS, PORTS_TAG, TRUST_TAG, Tags,
+};
 
 /// Maximum length of a node name, a service name, and the name or value of a tag, in bytes.
 pub const MAX_NAME: usize = 64;
@@ -62,6 +67,23 @@ impl Facts {
     /// Whether it says that nobody should expect it back once it is gone. A server is always expected.
     pub fn is_disposable(&self) -> bool {
         self.tags.get(DISPOSABLE_TAG).is_some() && !self.is_server()
+    }
+
+    /// Whether it says that all its ports are captured, and need mutual TLS.
+    pub fn is_strict(&self) -> bool {
+        self.secured && self.tags.get(PORTS_TAG).is_some_and(|ports| ports.starts_with("all "))
+    }
+
+    /// The exceptions from that.
+    pub fn open_ports(&self) -> impl Iterator<Item = u16> {
+        let words = self.tags.get(PORTS_TAG).into_iter().flat_map(|ports| ports.split(' '));
+        words.skip_while(|word| *word != OPEN_PORTS).filter_map(|port| port.parse().ok())
+    }
+
+    /// The IP addresses in its tags.
+    pub fn further_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let tags = self.tags.iter().filter(|(name, _)| *name == ALT_ADDRESS || ADDRESS_TAGS.contains(name));
+        tags.filter_map(|(_, value)| value.parse().ok())
     }
 
     /// Whether it runs release 0.6 or a later one.

@@ -1,5 +1,6 @@
 //! The decisions of the membership protocol, as pure code. Time and random numbers are arguments; packets are bytes.
 
+pub mod addresses;
 pub mod announced_tags;
 pub mod broadcast;
 pub mod calls_tag;

@@ -10,6 +10,17 @@ use super::{
 };
 use outrigger_types::Mono;
 
+/// Whose word counts about a member that has proved its identity (ADR 0091). About any other there is only gossip.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    /// Gossip says the same as the member.
+    Agreed,
+    /// Gossip says that it has ended, moved or changed. Its own word counts until it is asked again.
+    Disputed,
+    /// It has failed to answer, has left, or was not worth asking. Gossip is believed.
+    Silent,
+}
+
 /// The holder of a certificate for the service in `facts` has presented them.
 #[derive(Clone, Debug)]
 pub(super) struct Proof {
@@ -22,12 +33,9 @@ pub(super) struct Proof {
     pub(super) since: Mono,
     /// When it last answered.
     pub(super) at: Mono,
-    /// Whether it has failed to answer since, or was not worth asking. Gossip is then believed.
-    pub(super) is_silent: bool,
+    pub(super) standing: Standing,
     /// Whether one of its connections since [`Self::since`] had the IP address of [`Self::address`] at its end.
     pub(super) is_located: bool,
-    /// The last result of [`Self::agrees_with`].
-    pub(super) is_agreed: bool,
 }
 
 impl Proof {
@@ -41,9 +49,8 @@ impl Proof {
             facts,
             since: now,
             at: now,
-            is_silent: has_left,
+            standing: if has_left { Standing::Silent } else { Standing::Disputed },
             is_located: false,
-            is_agreed: false,
         }
     }
 
@@ -51,7 +58,7 @@ impl Proof {
     pub(super) fn renew(&mut self, next: Self) {
         // Answers on two connections may overtake each other.
         let is_older = (next.generation, next.sequence) < (self.generation, self.sequence);
-        if self.is_silent {
+        if self.standing == Standing::Silent {
             *self = next;
         } else if next.facts.service != self.facts.service {
             // Another service can copy the ID, but not the certificate.

@@ -1,6 +1,7 @@
 //! What this node knows about the members: their states, their facts, and who has proved its identity. Creates the view
 //! of the mesh and decides which members can get requests.
 
+mod holdings;
 mod isolation;
 
 use std::{
@@ -13,12 +14,13 @@ use std::{
 use rustc_hash::FxHashMap;
 
 use super::{
+    addresses::Addresses,
     calls_tag::{may_call, without_calls},
     fact::Facts,
     names::{self, Certified, Title},
     needs::Needs,
     packet::{FactRecord, MAX_MEMBERS},
-    proof::Proof,
+    proof::{Proof, Standing},
     view::{MASS_LOSS_WINDOW, Member, MemberId, MemberState, MembershipView, Routable},
 };
 use outrigger_types::Mono;
@@ -62,7 +64,7 @@ impl Penalty {
 #[derive(Debug, Default)]
 pub struct Roster {
     own: MemberId,
-    needs_proof: bool,
+    pub(super) needs_proof: bool,
     /// Whom this node follows; `None` for all members.
     needs: Option<Arc<Needs>>,
     statuses: FxHashMap<MemberId, MemberStatus>,
@@ -74,7 +76,10 @@ pub struct Roster {
     proofs: FxHashMap<MemberId, Proof>,
     /// The names in the certificates that members have presented, and in that of this node.
     certified: FxHashMap<MemberId, Certified>,
-    /// Includes all members that are suspected, doubted or unconfirmed, so that looking for those costs nothing in a quiet mesh.
+    pub(crate) addresses: Addresses,
+    /// Members about which gossip says something that would open an address. They should be asked once.
+    pub(super) unheard: BTreeSet<MemberId>,
+    /// An index of the members that are suspected, doubted or unconfirmed, so that looking for those costs nothing in a quiet mesh.
     unsettled: BTreeSet<MemberId>,
     penalties: BTreeMap<MemberId, Penalty>,
     /// Members that died recently, or since this node last received a packet.
@@ -161,9 +166,14 @@ impl Roster {
 
     /// Must be called after each change of the state, the facts or the proof of a member.
     fn review(&mut self, id: MemberId) {
-        if let Some(proof) = self.proofs.get_mut(&id) {
-            proof.is_agreed = self.records.get(&id).is_some_and(|record| proof.agrees_with(record));
+        if let Some(proof) = self.proofs.get_mut(&id).filter(|proof| proof.standing != Standing::Silent) {
+            let is_agreed = self.statuses.get(&id).is_none_or(|status| {
+                let has_same_facts = self.records.get(&id).is_some_and(|record| proof.agrees_with(record));
+                has_same_facts && status.state.is_live() && status.address == proof.address
+            });
+            proof.standing = if is_agreed { Standing::Agreed } else { Standing::Disputed };
         }
+        self.review_addresses(id);
         let is_suspect = self.statuses.get(&id).is_some_and(|status| status.state == MemberState::Suspect);
         if is_suspect
             || self.contradicted_proof(id).is_some()
@@ -182,7 +192,6 @@ impl Roster {
         self.records.retain(|id, _| statuses.contains_key(id));
         self.shared_facts.retain(|id, _| statuses.contains_key(id));
         self.named_at.retain(|id, _| statuses.contains_key(id));
-        self.proofs.iter_mut().for_each(|(id, proof)| proof.is_agreed &= statuses.contains_key(id));
     }
 
     /// Marks members whose death decision was withdrawn. If they are declared dead again, this does not count as a new
@@ -279,30 +288,22 @@ impl Roster {
         known.is_some_and(|(proof, status)| !proof.is_located && proof.address == status.address)
     }
 
-    /// The address and the facts that a member has proved, if it was met there.
-    pub fn located_proof(&self, id: MemberId) -> Option<(SocketAddr, FactRecord)> {
-        let proof = self.proofs.get(&id).filter(|proof| proof.is_located)?;
-        let (generation, facts) = (proof.generation, Facts::clone(&proof.facts));
-        Some((proof.address, FactRecord { id, generation, sequence: 0, has_left: false, said_at: 0, facts }))
-    }
-
     /// Records that a member does not answer at the address that it has proved.
     pub fn mark_silent(&mut self, id: MemberId) {
         if let Some(proof) = self.proofs.get_mut(&id) {
-            proof.is_silent = true;
+            proof.standing = Standing::Silent;
         }
         self.review(id);
     }
 
     /// The proof of a member that answered when it was last asked.
     fn standing_proof(&self, id: MemberId) -> Option<&Proof> {
-        self.proofs.get(&id).filter(|proof| self.needs_proof && !proof.is_silent)
+        self.proofs.get(&id).filter(|proof| self.needs_proof && proof.standing != Standing::Silent)
     }
 
     /// The same, if gossip says something else about the member.
     fn contradicted_proof(&self, id: MemberId) -> Option<&Proof> {
-        let (proof, status) = (self.standing_proof(id)?, self.statuses.get(&id)?);
-        (!proof.is_agreed || !status.state.is_live() || status.address != proof.address).then_some(proof)
+        self.standing_proof(id).filter(|proof| proof.standing == Standing::Disputed)
     }
 
     /// Members that must be asked for their description, with the addresses that they have proved. That includes
@@ -313,7 +314,7 @@ impl Roster {
 
     fn doubt(&self, id: MemberId, now: Mono, ask_after: Duration) -> Option<SocketAddr> {
         let (proof, status) = (self.proofs.get(&id).filter(|_| self.needs_proof)?, self.statuses.get(&id)?);
-        let is_doubted = if proof.is_silent {
+        let is_doubted = if proof.standing == Standing::Silent {
             status.state == MemberState::Alive && status.address == proof.address
         } else {
             let is_suspect = status.state == MemberState::Suspect
@@ -356,7 +357,7 @@ impl Roster {
     /// The proof of a silent member, if gossip says something else about its role as a server. The proved role counts until
     /// the member presents another.
     fn outdated_server_proof(&self, id: MemberId) -> Option<&Proof> {
-        self.proofs.get(&id).filter(|proof| self.needs_proof && proof.is_silent)?;
+        self.proofs.get(&id).filter(|proof| self.needs_proof && proof.standing == Standing::Silent)?;
         let (proof, facts) = self.proof(id)?;
         let is_server = proof.facts.store.iter().chain(&facts.store).any(|role| role.is_server);
         (is_server && proof.facts.store != facts.store).then_some(proof)
@@ -382,8 +383,11 @@ impl Roster {
 
     fn lack_of_proof(&self, id: MemberId) -> Option<SocketAddr> {
         let (status, facts) = (self.statuses.get(&id)?, &self.records.get(&id)?.facts);
+        let has_ports = facts.endpoint.is_some()
+            || facts.store.is_some()
+            || self.addresses.of(id).any(|holding| holding.is_strict());
         let needs_check = status.state.is_live()
-            && (((facts.endpoint.is_some() || facts.store.is_some()) && !self.is_confirmed(id))
+            && ((has_ports && !self.is_confirmed(id))
                 || self.outdated_server_proof(id).is_some()
                 || self.is_unlocated(id));
         (needs_check && self.follows(id)).then_some(status.address)

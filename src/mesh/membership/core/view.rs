@@ -9,8 +9,12 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 pub use super::member_id::MemberId;
-use super::{fact::Facts, needs::Needs};
-use outrigger_types::{ADDRESS_TAGS, ALT_ADDRESS, CERTIFICATE_TAG, Mono, text_enum};
+use super::{
+    addresses::{Hold, Holding, Whereabouts},
+    fact::Facts,
+    needs::Needs,
+};
+use outrigger_types::{CERTIFICATE_TAG, Mono, text_enum};
 
 text_enum! {
     /// State of a member. Its name is for display and for metric labels.
@@ -80,12 +84,10 @@ pub struct Member {
 impl Member {
     /// All IP addresses that it announces, perhaps more than once.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let further = self.facts.iter().flat_map(|facts| {
-            let tags =
-                facts.tags.iter().filter(|(name, _)| *name == ALT_ADDRESS || ADDRESS_TAGS.contains(name));
-            tags.filter_map(|(_, value)| value.parse().ok())
-                .chain(facts.endpoint.map(|endpoint| endpoint.ip()))
-        });
+        let further = self
+            .facts
+            .iter()
+            .flat_map(|facts| facts.further_addresses().chain(facts.endpoint.map(|endpoint| endpoint.ip())));
         further.chain([self.address.ip()])
     }
 }
@@ -138,8 +140,8 @@ pub struct MembershipView {
     pub needs: Option<Arc<Needs>>,
     /// Members whose last identity check has failed, sorted.
     pub failed_checks: Vec<MemberId>,
-    /// Those of them whose packets have come from the address that they announce.
-    pub only_heard: Vec<MemberId>,
+    /// The addresses of members that use mutual TLS, also of this node and of strict members that are away.
+    pub addresses: Vec<Arc<Holding>>,
     /// Live members that may call the service of this node, sorted.
     pub callers: Vec<MemberId>,
     /// Members whose answer to the last probe came only through another member, sorted.
@@ -214,7 +216,7 @@ impl MembershipView {
             unlocated: self.unlocated.clone(),
             needs: self.needs.clone(),
             failed_checks: self.failed_checks.clone(),
-            only_heard: self.only_heard.clone(),
+            addresses: self.addresses.clone(),
             callers: self.callers.clone(),
             relayed: self.relayed.clone(),
             gone_addresses: self.gone_addresses.clone(),
@@ -228,6 +230,27 @@ impl MembershipView {
             same_certificate: self.same_certificate.clone(),
             ..*self
         }
+    }
+
+    /// Sets [`Self::addresses`] to that of this node, and those of `all` whose members are strict or have an open listener.
+    pub fn hold_addresses<'a>(&mut self, all: impl Iterator<Item = &'a Arc<Holding>>) {
+        let listens = |member: &Arc<Member>, holding: &Holding| {
+            let has_endpoint = member.facts.as_ref().is_some_and(|facts| facts.endpoint.is_some());
+            member.address.ip() == holding.address.ip()
+                && (member.routable != Routable::No || (has_endpoint && member.state.is_live()))
+        };
+        let counts = |holding: &&Arc<Holding>| {
+            let restarting = self.restarting.iter().filter(|member| member.id == holding.member);
+            holding.is_kept()
+                || self.member(holding.member).into_iter().chain(restarting).any(|one| listens(one, holding))
+        };
+        let own = self.own.and_then(|id| self.member(id)).and_then(|own| {
+            let facts = own.facts.clone().filter(|facts| facts.secured && facts.endpoint.is_some())?;
+            let Member { id: member, generation, address, .. } = **own;
+            let (endpoint, hold, whereabouts) = (facts.endpoint, Hold::Proved, Whereabouts::Here);
+            Some(Arc::new(Holding { member, generation, address, facts, endpoint, hold, whereabouts }))
+        });
+        self.addresses = all.filter(counts).cloned().chain(own).collect();
     }
 
     /// Whether most members were lost, or several are being lost.

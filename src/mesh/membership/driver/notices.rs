@@ -1,6 +1,6 @@
-//! Sends and receives notices, and remembers the members that announced a restart.
+//! Sends and receives notices.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use tokio::{
     sync::{mpsc, oneshot},
@@ -9,20 +9,17 @@ use tokio::{
 
 use super::{Driver, peer_sync::TaskResult};
 use crate::{
-    Member, MemberId, MembershipView, Notice, Receipt, ReceivedNotice, Routable,
+    Notice, Receipt, ReceivedNotice,
     connection::{MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest},
     notices::NoticeRequest,
 };
 use outrigger_rt::clock;
-use outrigger_types::Mono;
 
 /// The driver's part in notices.
 pub(super) struct Notices {
     pub(super) outgoing: mpsc::Receiver<NoticeRequest>,
     /// If it is full, a notice stays unconfirmed.
     received: mpsc::Sender<ReceivedNotice>,
-    /// Members as they were when they announced a restart, and when that process was last seen.
-    restarting: BTreeMap<MemberId, (Arc<Member>, Mono)>,
 }
 
 impl Notices {
@@ -30,19 +27,7 @@ impl Notices {
         outgoing: mpsc::Receiver<NoticeRequest>,
         received: mpsc::Sender<ReceivedNotice>,
     ) -> Self {
-        Self { outgoing, received, restarting: BTreeMap::new() }
-    }
-
-    /// Forgets the members that are back in `view` or overdue, and returns the others.
-    pub(super) fn update_restarting(&mut self, view: &MembershipView, now: Mono) -> Vec<Arc<Member>> {
-        self.restarting.retain(|id, (before, seen)| {
-            let Some(member) = view.member(*id) else { return false };
-            if member.state.is_live() && member.generation == before.generation {
-                *seen = now;
-            }
-            member.routable >= Routable::LastResort && now.since(*seen) < RESTART_TIMEOUT
-        });
-        self.restarting.values().map(|(member, _)| Arc::clone(member)).collect()
+        Self { outgoing, received }
     }
 }
 
@@ -79,12 +64,9 @@ impl Driver {
         self.publish();
         let view = Arc::clone(&self.view.borrow());
         if let Some(member) = view.member(info.seen.id).filter(|_| notice == Notice::Restart) {
-            self.notices.restarting.insert(member.id, (Arc::clone(member), clock::now()));
+            self.machine.expect_back(Arc::clone(member), clock::now());
         }
         let facts = Arc::new(info.record.facts);
         let _ = self.notices.received.try_send(ReceivedNotice { facts, revision: view.revision, reply });
     }
 }
-
-/// How long after its end a member is expected back. It cannot tell a restart from a stop.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(15);

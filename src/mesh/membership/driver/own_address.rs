@@ -67,7 +67,7 @@ impl Driver {
         let own = self.twins.own.address;
         let mut gone = self.find_gone_addresses(now);
         let is_in_doubt = gone.contains(&own.ip())
-            || self.hears_nobody(now)
+            || self.machine.hears_nobody(now)
             || self.machine.live_addresses().all(|other| other.ip() == own.ip());
         if is_in_doubt
             && let Ok(chosen) = self.addresses.choose(&self.remembered)
@@ -104,7 +104,9 @@ impl Driver {
         let used: BTreeSet<IpAddr> = used.into_iter().flatten().map(|address| address.ip()).collect();
         let local = &mut self.remembered.local;
         // Packets still arrive, so the member has moved behind NAT.
-        if self.addresses.gone.contains(&gossip.ip()) && now.since(self.heard_at) < CHECK_INTERVAL / 2 {
+        if self.addresses.gone.contains(&gossip.ip())
+            && now.since(self.machine.heard_at()) < CHECK_INTERVAL / 2
+        {
             local.retain(|ip| *ip != gossip.ip());
             self.addresses.is_unsaved = true;
         }

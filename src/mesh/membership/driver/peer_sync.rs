@@ -11,11 +11,17 @@ use crate::{
     JoinObstacle, JoinState, KeyringError, KeyringReport, Lookup, Member, MemberId, MemberState, Params,
     Seed,
     connection::{CallError, MemberConnector, MemberInfo, SESSION_TIMEOUT, Session, SyncReply, SyncRequest},
-    core::{encryption::Keyring, message::Twin, packet::FullState, tuning::Tuning},
+    core::{
+        encryption::Keyring,
+        machine::{Call, Word},
+        message::Twin,
+        packet::FullState,
+        tuning::Tuning,
+    },
 };
 use outrigger_identity::{CertificateInfo, TlsRefusal};
 use outrigger_rt::{clock, random};
-use outrigger_telemetry::metrics::{GossipDrop, GossipKind, GossipSide, JoinResult, PushPullResult};
+use outrigger_telemetry::metrics::{JoinResult, PushPullResult};
 use outrigger_types::{Backoff, Mono};
 
 /// Wait after a failed attempt to join.
@@ -36,22 +42,14 @@ const MAX_ROUND_CONNECTIONS: usize = 64;
 
 /// Result of a background task.
 pub(super) enum TaskResult {
-    /// A probe was repeated over TCP.
-    Probed { id: MemberId, outcome: Box<Result<PeerResponse, CallError>> },
-    /// A member was called to see whether it is still there.
-    Called { id: MemberId, outcome: Box<Result<PeerResponse, CallError>> },
+    /// A call that the machine has asked for has ended.
+    Called(Call, Box<Result<PeerResponse, CallError>>),
+    /// The servers were asked about a member.
+    Vouched(MemberId, Word),
     /// The addresses of a seed were resolved for the current round.
     Resolved(Result<Vec<SocketAddr>, String>),
     /// A state exchange of the current round has ended.
     PushPull(Box<Result<PeerResponse, CallError>>),
-    /// An identity check has ended. If it has failed, a server may have vouched for the member.
-    Handshake {
-        id: MemberId,
-        outcome: Box<Result<PeerResponse, CallError>>,
-        vouched: Option<Box<MemberInfo>>,
-    },
-    /// A member was asked whether gossip is right about it.
-    Asked { id: MemberId, outcome: Box<Result<PeerResponse, CallError>> },
     /// All members were asked to change the keyring.
     Ordered(OrderOutcome),
     /// The record of trust was exchanged with this address, or not.
@@ -62,6 +60,8 @@ pub(super) enum TaskResult {
     Compared(Option<Meeting>),
     /// The members were written to the data directory.
     Remembered,
+    /// This revision of their addresses was.
+    AddressesStored(u64),
     /// No result.
     Nothing,
 }
@@ -121,11 +121,11 @@ pub(super) struct Round {
 pub(super) struct PeerResponse {
     pub(super) info: MemberInfo,
     /// Where it has responded; `None` through a server.
-    address: Option<SocketAddr>,
+    pub(super) address: Option<SocketAddr>,
     /// The service that the member has proved.
     pub(super) service: Option<Arc<str>>,
     /// The certificate with which it has.
-    certificate: Option<Arc<CertificateInfo>>,
+    pub(super) certificate: Option<Arc<CertificateInfo>>,
     pub(super) state: Option<FullState>,
     pub(super) bytes: (usize, usize),
 }
@@ -254,7 +254,7 @@ impl Driver {
         let peers = self.machine.num_peers();
         let needs_servers = peers == 0 || !self.peer_sync.has_synced || self.peer_sync.next_seeds <= now;
         let servers = if needs_servers { self.recorded_servers() } else { Vec::new() };
-        let is_deaf = self.hears_nobody(now);
+        let is_deaf = self.machine.hears_nobody(now);
         let sync = &mut self.peer_sync;
         let mut is_gap = false;
         if sync.next_gap_check <= now {
@@ -306,9 +306,12 @@ impl Driver {
                 }
             }
         }
-        self.dirty |= self.machine.roster.trust_gossip_about_others();
-        self.verify_members(now);
-        self.ask_doubted_members(now);
+        self.requested.send_if_modified(|requested| {
+            self.machine.request_checks(std::mem::take(requested));
+            false
+        });
+        self.dirty |= self.machine.check_members(now);
+        self.publish_if_awaited();
     }
 
     pub(super) fn join_state(&self) -> JoinState {
@@ -365,7 +368,7 @@ impl Driver {
         let (info, digest, state) =
             (self.machine.own_info(), self.machine.digest(), self.machine.local_state());
         // The digest leaves out suspicions, which a node without UDP must learn of to refute them.
-        let digest = if self.hears_nobody(clock::now()) { 0 } else { digest };
+        let digest = if self.machine.hears_nobody(clock::now()) { 0 } else { digest };
         let is_joining = purpose == Purpose::Join;
         let mut contacted = BTreeSet::from([self.peer_sync.own]);
         if purpose == Purpose::Seeds {
@@ -434,17 +437,10 @@ impl Driver {
     pub(super) fn on_task_done(&mut self, result: TaskResult) {
         match result {
             TaskResult::Nothing => {}
-            TaskResult::Probed { id, outcome } => self.on_probed(id, *outcome),
-            TaskResult::Called { id, outcome } => self.on_called(id, *outcome),
+            TaskResult::Called(call, outcome) => self.finish_call(&call, *outcome),
+            TaskResult::Vouched(id, word) => self.finish_question(id, word),
             TaskResult::Remembered => self.remembered_revision = Some(0),
-            TaskResult::Handshake { id, outcome, vouched } => {
-                self.on_handshake(id, *outcome);
-                if let Some(vouched) = vouched {
-                    self.take_vouched(&vouched);
-                }
-                self.verify_members(clock::now());
-            }
-            TaskResult::Asked { id, outcome } => self.on_asked(id, *outcome),
+            TaskResult::AddressesStored(revision) => self.addresses_revision = Some(revision),
             TaskResult::Resolved(found) => self.resolved(found),
             TaskResult::PushPull(outcome) => self.on_push_pull(*outcome),
             TaskResult::Ordered(outcome) => self.finish_keyring_order(outcome),
@@ -573,33 +569,6 @@ impl Driver {
             sync.join_obstacle = main_obstacle(&obstacles);
             self.dirty = true;
         }
-    }
-
-    /// Verifies the identity of a member and processes its response.
-    pub(super) fn process_response(&mut self, response: PeerResponse) -> Result<(), String> {
-        let PeerResponse { info, address, service, certificate, state, bytes } = response;
-        self.refuse_removed(certificate.as_deref())?;
-        (self.twins.own.was_admitted, self.is_refused_as_revoked) = (true, false);
-        self.journal.metrics.record_message(GossipKind::PushPull, GossipSide::Sent, bytes.0);
-        self.journal.metrics.record_message(GossipKind::PushPull, GossipSide::Received, bytes.1);
-        self.verify_identity(&info, service.as_deref())?;
-        info.record.facts.check_release()?;
-        let (now, id) = (clock::now(), info.seen.id);
-        if let Some(mut state) = state {
-            if !state.is_within_limits() {
-                self.journal.metrics.record_drop(GossipDrop::Size);
-                return Err("too many members in the response".to_owned());
-            }
-            state.members.retain(|member| member.generation != crate::remembered::ONLY_REMEMBERED);
-            self.machine.merge(state, id, now);
-        }
-        self.machine.record_verified(&info.seen, info.record, now);
-        if let Some(address) = address {
-            self.machine.roster.locate(id, address.ip());
-        }
-        self.record_certificate(id, certificate);
-        self.dirty = true;
-        Ok(())
     }
 }
 

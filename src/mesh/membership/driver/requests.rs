@@ -19,7 +19,8 @@ use crate::{
     },
     core::{
         encryption::{DropReason, Keyring},
-        names::{Certified, Title},
+        machine::{Answer, Refusal},
+        names::Certified,
         packet::MAX_MEMBERS,
     },
     queries::Handover,
@@ -55,7 +56,7 @@ impl Driver {
     pub(super) fn respond(&mut self, inbound: InboundRequest) {
         self.dirty |= self.unreached.take().is_some();
         let is_plausible =
-            |info: &&MemberInfo| self.verify_identity(info, inbound.service.as_deref()).is_ok();
+            |info: &&MemberInfo| self.machine.verify_identity(info, inbound.service.as_deref()).is_ok();
         let displaced = inbound
             .request
             .description()
@@ -84,13 +85,10 @@ impl Driver {
             _ => None,
         };
         let response = match self.refuse_removed(certificate.as_deref()) {
-            Ok(()) => self.handle_request(request, service, certificate.as_deref(), ip),
+            Ok(()) => self.handle_request(request, service, certificate.as_deref(), (ip, is_relayed)),
             Err(reason) => Err(Box::new(SyncReply::Refused(reason))),
         };
         if let (Ok(_), Some(sender)) = (&response, sender) {
-            if !is_relayed {
-                self.machine.roster.locate(sender, ip);
-            }
             self.record_certificate(sender, certificate);
         }
         match (response, notice) {
@@ -106,9 +104,10 @@ impl Driver {
         request: SyncRequest,
         proved: Option<Arc<str>>,
         certificate: Option<&CertificateInfo>,
-        ip: IpAddr,
+        (ip, is_relayed): (IpAddr, bool),
     ) -> Result<SyncReply, Box<SyncReply>> {
         let service = proved.as_deref();
+        let caller = |info| Answer { info, service: proved.clone(), peer: (!is_relayed).then_some(ip) };
         let sender = || service.map_or_else(|| ip.to_string(), |service| format!("{service} at {ip}"));
         let refused = |error: KeyringError| {
             tracing::warn!(sender = sender(), %error, "change of the gossip keyring rejected");
@@ -116,17 +115,17 @@ impl Driver {
         };
         match request {
             SyncRequest::Hello(info) | SyncRequest::Notice(info, _) => {
-                self.admit_member(info, service, certificate)?;
+                self.admit_member(caller(info), certificate)?;
             }
             SyncRequest::Compare { card: info, digest, .. } => {
-                self.admit_member(info, service, certificate)?;
+                self.admit_member(caller(info), certificate)?;
                 let is_same = digest == self.machine.digest();
                 let info = self.machine.own_info();
                 return Ok(if is_same { SyncReply::Same(info) } else { SyncReply::Different(info) });
             }
             SyncRequest::Everything(info, remote) => {
                 let (local, id) = (self.machine.local_state(), info.seen.id);
-                self.admit_member(info, service, certificate)?;
+                self.admit_member(caller(info), certificate)?;
                 if !remote.is_within_limits() {
                     return Ok(SyncReply::Refused("too many members".to_owned()));
                 }
@@ -140,6 +139,7 @@ impl Driver {
             }
             SyncRequest::Vouch(id) => {
                 return Ok(self
+                    .machine
                     .vouch_for(id)
                     .map_or_else(|| SyncReply::Refused("it was not met".to_owned()), SyncReply::Hello));
             }
@@ -166,54 +166,32 @@ impl Driver {
 
     fn admit_member(
         &mut self,
-        info: MemberInfo,
-        service: Option<&str>,
+        caller: Answer,
         certificate: Option<&CertificateInfo>,
     ) -> Result<(), Box<SyncReply>> {
-        let own = self.machine.own_info().seen;
-        if info.seen.id == own.id && info.seen.generation != own.generation {
-            // The client then compares itself with this process.
-            return Err(Box::new(SyncReply::NameTaken { address: own.address }));
-        }
-        if let Err(reason) = self.verify_identity(&info, service) {
-            tracing::warn!(address = %info.seen.address, node = %info.record.facts.node, reason = %reason, "member rejected: identity check failed");
-            return Err(Box::new(SyncReply::Refused(reason)));
-        }
-        if let Err(reason) = info.record.facts.check_release() {
-            tracing::warn!(address = %info.seen.address, node = %info.record.facts.node, reason = %reason, "member rejected: its release is too old");
-            return Err(Box::new(SyncReply::Refused(reason)));
-        }
-        let now = clock::now();
-        if let Some((other, address)) = self.rival_of(&info, certificate) {
-            if address != info.seen.address {
-                self.journal.metrics.record_conflict();
-                tracing::warn!(node = %info.record.facts.node, %address, newcomer = %info.seen.address, "member rejected: its name is already in use");
-                return Err(Box::new(SyncReply::NameTaken { address }));
-            }
-            // It has the address of the other member, which therefore no longer exists: it was restarted without its
-            // data directory.
-            self.machine.mark_dead(other, now);
-        }
-        self.machine.record_verified(&info.seen, info.record, now);
-        self.dirty = true;
-        Ok(())
-    }
-
-    /// The live member that has the name of `newcomer`, and either its address or the better right to that name.
-    fn rival_of(
-        &self,
-        MemberInfo { seen, record }: &MemberInfo,
-        certificate: Option<&CertificateInfo>,
-    ) -> Option<(MemberId, SocketAddr)> {
-        let (roster, node) = (&self.machine.roster, &record.facts.node);
-        let holder = self.machine.find_by_name(node, seen.id)?;
-        if holder.0 == self.twins.own.id || holder.1 == seen.address {
-            return Some(holder);
-        }
-        let title = Title::of(&record.facts, certificate.and_then(Certified::of).as_ref());
-        roster
-            .namesakes(node, title, seen.id)
-            .find(|(other, _)| !self.revoked.contains(other) && !roster.had_name_first(seen.id, node, *other))
+        let (node, at) = (Arc::clone(&caller.info.record.facts.node), caller.info.seen.address);
+        let (certified, is_revoked) = (certificate.and_then(Certified::of), |id| self.revoked.contains(&id));
+        let admitted = self.machine.admit(caller, certified.as_ref(), is_revoked, clock::now());
+        self.dirty |= admitted.is_ok();
+        admitted.map_err(|refusal| {
+            Box::new(match refusal {
+                // The client then compares itself with this process.
+                Refusal::OwnId(address) => SyncReply::NameTaken { address },
+                Refusal::Identity(reason) => {
+                    tracing::warn!(address = %at, %node, reason = %reason, "member rejected: identity check failed");
+                    SyncReply::Refused(reason)
+                }
+                Refusal::Release(reason) => {
+                    tracing::warn!(address = %at, %node, reason = %reason, "member rejected: its release is too old");
+                    SyncReply::Refused(reason)
+                }
+                Refusal::NameTaken(address) => {
+                    self.journal.metrics.record_conflict();
+                    tracing::warn!(%node, %address, newcomer = %at, "member rejected: its name is already in use");
+                    SyncReply::NameTaken { address }
+                }
+            })
+        })
     }
 
     /// Checks the certificate of a connection again, because the removal of its machine may have arrived after the handshake.

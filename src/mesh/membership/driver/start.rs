@@ -1,7 +1,7 @@
 //! Opens the sockets and the data directory of a member, and starts its driver.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     net::{IpAddr, SocketAddr},
     sync::Arc,
 };
@@ -13,9 +13,7 @@ use tokio::{
 };
 
 use super::{
-    Driver, QueryLink, TICK,
-    identity_checks::IdentityChecks,
-    key_ids,
+    Driver, QueryLink, TICK, key_ids,
     notices::Notices,
     own_address::AddressWatch,
     peer_sync::PeerSync,
@@ -29,6 +27,7 @@ use crate::{
     Notifier, Params, ReceivedNotice,
     connection::{Detours, MemberConnector, SessionLimiter},
     core::{
+        addresses::Addresses,
         encryption::{Keyring, Opener, Sealer},
         machine::{Machine, Setup},
         message::Twin,
@@ -122,9 +121,10 @@ impl Membership {
             let node = data_dir.load_node(fresh, started)?;
             let keyring = data_dir.load_keyring(&key)?;
             let (remembered, removals) = (data_dir.load_members(), data_dir.load_removals());
-            Ok::<_, DataDirError>((data_dir, node, keyring, remembered, removals))
+            let holdings = data_dir.load_addresses();
+            Ok::<_, DataDirError>((data_dir, node, keyring, remembered, removals, holdings))
         });
-        let (data_dir, node, keyring, remembered, removals) =
+        let (data_dir, node, keyring, remembered, removals, holdings) =
             opened.await.map_err(|_| StartError::ShuttingDown)??;
         warn_of_unused_key(&params, &keyring, trust.as_ref(), &removals);
         let sockets = Sockets::bind(params.bind)?;
@@ -147,7 +147,9 @@ impl Membership {
             removals,
             detours: None,
         };
-        let (view, view_rx) = watch::channel(Arc::new(MembershipView::default()));
+        // The first snapshot must have them.
+        let (view, view_rx) =
+            watch::channel(Arc::new(MembershipView { addresses: holdings, ..MembershipView::default() }));
         let (keys, keys_rx) = watch::channel(Arc::new(Vec::new()));
         let (commands_tx, commands) = mpsc::channel(QUEUE_CAPACITY);
         let queries = QueryLink {
@@ -259,7 +261,8 @@ impl Membership {
             rng,
         };
         let (requests_tx, requests) = mpsc::channel(QUEUE_CAPACITY);
-        let checks = IdentityChecks::new(&tuning, self.handle.requested);
+        let mut machine = Machine::new(setup, now);
+        *machine.addresses() = Addresses::restore(self.view.borrow().addresses.clone());
         let patience = tuning.ask_timeout();
         let peer_sync = PeerSync::new(self.lookup, &self.params, self.address, tuning);
         let mut ticks = interval(TICK);
@@ -283,25 +286,24 @@ impl Membership {
             revoked: BTreeSet::new(),
             same_certificate: BTreeSet::new(),
             is_refused_as_revoked: false,
-            heard_at: now,
-            heard_in_partition: false,
             may_miss_several: false,
-            machine: Machine::new(setup, now),
+            machine,
             sealer: Sealer::new(&self.params.cluster, self.node.id, self.node.generation, self.salt),
             opener: Opener::new(&self.params.cluster),
             keyring: self.keyring,
             data_dir: self.data_dir,
             remembered: self.remembered,
             remembered_revision: Some(0),
+            addresses_revision: Some(0),
             udp: self.sockets.udp,
             udp_test: self.handle.udp_test,
-            packet_sources: BTreeMap::new(),
             journal: EventLog::new(self.metrics, self.node.id),
             connector: self.connector,
             far_connector: self.far_connector,
             needs: self.handle.needs,
             peer_sync,
-            checks,
+            requested: self.handle.requested,
+            are_checks_awaited: false,
             sessions: JoinSet::new(),
             limiter: SessionLimiter::default(),
             requests_tx,

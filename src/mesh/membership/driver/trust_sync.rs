@@ -16,7 +16,7 @@ use super::{
     peer_sync::{NextAttempt, TaskResult},
 };
 use crate::{
-    GossipKey, GossipKeyId, KeyringCommand, KeyringError, MemberId, MemberState,
+    Facts, GossipKey, GossipKeyId, Holding, KeyringCommand, KeyringError, MemberId, MemberState, Whereabouts,
     connection::CallError,
     core::{encryption::Keyring, packet},
 };
@@ -141,7 +141,7 @@ impl Driver {
             }
             self.tell_new_server();
         }
-        let is_alone = self.machine.num_peers() == 0 || self.hears_nobody(now);
+        let is_alone = self.machine.num_peers() == 0 || self.machine.hears_nobody(now);
         trust.note_silence(is_alone);
         if !is_alone && !self.is_refused_as_revoked && !trust.lacks_keys() {
             self.trust_sync.search.failures = 0;
@@ -255,12 +255,30 @@ impl Driver {
         self.removed.contains(&id) || (is_recorded && !has_valid_certificate())
     }
 
-    /// A removal lacks the IDs that its server never saw, as after a restore. A member that has started since the removal is
-    /// another machine.
+    /// Opens the addresses of removed machines, also of those that gossip has forgotten.
+    pub(super) fn release_removed(&mut self) {
+        let is_removed = |holding: &&Arc<Holding>| {
+            let id = holding.member;
+            let is_listed = self.removed.contains(&id) || self.trust_sync.removed.contains(&id);
+            let is_away = holding.whereabouts != Whereabouts::Here;
+            (is_listed && self.is_removed(id))
+                || (is_away && self.has_removed_name(holding.generation, &holding.facts))
+        };
+        let removed: BTreeSet<MemberId> =
+            self.machine.roster.addresses.all().filter(is_removed).map(|holding| holding.member).collect();
+        self.machine.addresses().release(|holding| removed.contains(&holding.member));
+    }
+
     fn is_gone_under_removed_name(&self, id: MemberId) -> bool {
         let gone = self.machine.roster.believed_status(id).filter(|status| !status.state.is_live());
-        let Some((status, facts)) = gone.zip(self.machine.facts(id)) else { return false };
-        let started = Stamp::from_unix(Duration::from_micros(status.generation).as_secs());
+        gone.zip(self.machine.facts(id))
+            .is_some_and(|(status, facts)| self.has_removed_name(status.generation, facts))
+    }
+
+    /// A removal lacks the IDs that its server never saw, as after a restore. A member that has started since the removal is
+    /// another machine.
+    fn has_removed_name(&self, generation: u64, facts: &Facts) -> bool {
+        let started = Stamp::from_unix(Duration::from_micros(generation).as_secs());
         self.connector.trust.as_ref().is_some_and(|trust| {
             let is_meant = |one: &Removal| one.at > started && one.has_name(&facts.service, &facts.node);
             trust.held().record().removals.iter().any(is_meant)

@@ -72,7 +72,7 @@ impl Driver {
                 ))
             }
             Ok(_) | Err(_) => {
-                self.machine.roster.mark_silent(id);
+                self.machine.give_up_on(id);
                 return self.handle(inbound);
             }
         };

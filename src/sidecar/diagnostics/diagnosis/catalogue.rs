@@ -120,6 +120,11 @@ catalogue! {
             "in plaintext, which strict mutual TLS rejects: the mesh does not know that this machine has that address",
             "call another address, or move this one to a network interface; a member announces up to 8 further addresses, none of \
              loopback or of a bridge for containers, and fewer if it has many tags";
+        /// In the last minute, this machine called an address that [stays closed](capture.md#members-that-are-away) while its strict
+        /// member is away.
+        AddressClosed = "address-closed", Warning, [Outbound], Logged,
+            "calls to {} fail: it is the address of a strict member that is away, and gets no plaintext",
+            "start the sidecar of NODE; if that machine has gone for good, `outrigger members remove SERVICE/NODE` opens the address";
         /// This sidecar has recently denied a caller. For fewer than five requests, or if others of that caller are allowed, this is a
         /// note. `status --all` shows it as `calls-denied`.
         CallersDenied = "callers-denied", Warning, [], Counted, "", "";
@@ -156,7 +161,7 @@ catalogue! {
              is missing";
         /// The sidecar is [not ready](lifecycle.md#ready) yet. The message says what it is waiting for.
         Starting = "starting", Warning, [], Counted, "the sidecar is not ready: it waits for ",
-            "if this lasts, fix the reported cause; the sidecar then becomes ready by itself";
+            "fix the reported cause; the sidecar then becomes ready by itself";
         /// Somebody has taken the instance out of service with `outrigger drain`.
         Drained = "drained", Warning, [Inbound], Counted, "`outrigger drain` has asked callers to use other instances",
             "when the application runs again, run `outrigger drain --cancel` on that machine";

@@ -186,6 +186,8 @@ observed! {
         gone_addresses: Vec<IpAddr>,
         /// A caller, and the address of this machine that it has called in plaintext.
         unannounced_call: Option<(String, String)>,
+        /// Called addresses of strict members that are away, each with that member's node and service.
+        closed_addresses: Vec<(IpAddr, String, String)>,
         /// The member of which this is a copy.
         original: Option<SocketAddr>,
         /// Copies of this member. Those that have only its certificate have a name.

@@ -100,7 +100,9 @@ async fn addresses(
     found.retain(|address| !(downstream.limits.is_own_port(port) && is_this_machine(*address)));
     for address in &mut found {
         *address = behind(downstream, authority, *address).await?;
-        first_call::wait_for_checks(&downstream.worker, address.ip()).await;
+        if !first_call::wait_for_checks(&downstream.worker, address.ip()).await {
+            return failure(StatusCode::GATEWAY_TIMEOUT, "connect_timeout");
+        }
     }
     let snapshot = downstream.worker.snapshot.load();
     found.retain(|address| snapshot.may_pass(*address));

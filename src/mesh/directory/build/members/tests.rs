@@ -2,6 +2,8 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use outrigger_membership::{Hold, Holding, Whereabouts};
+
 use super::*;
 use outrigger_identity::{
     TlsVersion,
@@ -93,9 +95,20 @@ pub(crate) fn member(id: u64, routable: Routable, facts: Facts) -> Member {
     }
 }
 
+/// Each member with mutual TLS has proved its address.
 pub(crate) fn view(members: Vec<Member>) -> MembershipView {
+    let holdings: Vec<Arc<Holding>> = members.iter().filter_map(holding).map(Arc::new).collect();
     let members = members.into_iter().map(Arc::new).collect();
-    MembershipView { own: Some(MemberId(0)), members, ..MembershipView::default() }
+    let mut view = MembershipView { own: Some(MemberId(0)), members, ..MembershipView::default() };
+    view.hold_addresses(holdings.iter());
+    view
+}
+
+pub(crate) fn holding(member: &Member) -> Option<Holding> {
+    let facts = member.facts.clone().filter(|facts| facts.secured)?;
+    let whereabouts = if member.state.is_live() { Whereabouts::Here } else { Whereabouts::default() };
+    let (generation, address, endpoint) = (member.generation, member.address, facts.endpoint);
+    Some(Holding { member: member.id, generation, address, facts, endpoint, hold: Hold::Proved, whereabouts })
 }
 
 /// Ports of the endpoints of `api`, with a letter for the reported health of each: `u`nhealthy, `s`uspected.
@@ -410,23 +423,4 @@ fn claimant(service: &str, host: u8) -> Member {
 #[test]
 fn an_instance_on_another_machine_does_not_replace_the_one_whose_endpoint_it_announces() {
     assert_eq!(api(vec![member(1, Routable::Reduced, facts("api", 1)), claimant("api", 66)]), ["1s"]);
-}
-
-#[test]
-fn every_address_at_which_a_member_was_not_met_is_a_claim() {
-    let secured = |member: Member, tags: Tags| {
-        let facts = Facts { secured: true, tags, ..Facts::clone(member.facts.as_ref().unwrap()) };
-        Member { facts: Some(Arc::new(facts)), ..member }
-    };
-    let texts = |found: Vec<crate::inputs::SidecarListener>| -> Vec<String> {
-        found.iter().map(|(address, service, _)| format!("{service} {address}")).collect()
-    };
-    let second_address = Tags::new([(ALT_ADDRESS.to_owned(), "10.0.0.7".to_owned())]);
-    let owner = secured(member(1, Routable::Yes, facts("api", 1)), second_address);
-    for (host, unlocated) in [(66, Vec::new()), (1, vec![MemberId(2)])] {
-        let members = vec![owner.clone(), secured(claimant("batch", host), Tags::default())];
-        let view = MembershipView { unlocated, ..view(members) };
-        assert_eq!(texts(sidecars(&view)), ["api 10.0.0.1:1"]);
-        assert_eq!(texts(claims(&view)), ["batch 10.0.0.1:1", "api 10.0.0.7:1"]);
-    }
 }

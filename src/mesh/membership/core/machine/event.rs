@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use super::calls::Call;
 use crate::core::{
     fact::Facts,
     tuning::Tuning,
@@ -39,6 +40,10 @@ pub enum Output {
         /// The packet.
         packet: Vec<u8>,
     },
+    /// A connection to make.
+    Call(Call),
+    /// A question to all servers: where have they met this member? [`super::Machine::take_word`] must get the result.
+    AskServers(MemberId),
     /// An event to log and count.
     Event(Event),
 }
@@ -66,10 +71,13 @@ pub enum Event {
     },
     /// A direct probe was answered after this time.
     ProbeAcked(Duration),
-    /// A probe has no answer so far, and should be repeated over TCP.
-    ProbeOverdue(MemberId),
-    /// A connection should find out whether the member is still there. `Machine::record_presence` must get the result.
-    CallDue(MemberId),
+    /// A member that this node follows has failed its first check.
+    CheckFailed {
+        /// The member.
+        id: MemberId,
+        /// Why, for people.
+        reason: String,
+    },
     /// A probe failed, both directly and through other members.
     ProbeFailed(MemberId),
     /// This node was suspected and has refuted it.

@@ -1,8 +1,12 @@
 //! State machine of one member: packets and time go in, packets and events come out. foca is the SWIM engine;
 //! Lifeguard, updates and the state exchange over TCP are built around it. No other module uses foca.
 
+mod admission;
 mod apply;
+mod calls;
+mod checks;
 mod event;
+mod hearing;
 mod hooks;
 mod identity;
 mod push_pull;
@@ -11,24 +15,35 @@ mod roll_call;
 mod scan;
 mod tcp_probe;
 
-use std::{collections::BTreeSet, net::SocketAddr, num::NonZeroUsize, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    num::NonZeroUsize,
+    sync::Arc,
+    time::Duration,
+};
 
 use foca::{Config, Foca, Header, Message, NoCustomBroadcast, PeriodicParams, PostcardCodec, Timer};
 
 pub use self::{
+    admission::Refusal,
+    calls::{Answer, Call, Failure, Purpose, Route},
+    checks::Word,
     event::{Event, Output, Setup},
-    roll_call::Presence,
 };
 use self::{
+    calls::DetourBudget,
+    checks::Checks,
     hooks::{Hooks, ScheduledAction},
     identity::{Identity, SwimRng},
 };
 use super::{
+    addresses::Addresses,
     fact::Facts,
     packet::{self, FactRecord, Hop, Item, MAX_GENERATION, MalformedPacket},
     roster::Roster,
     tuning::{FORGET_AFTER, LARGE_MESH, MAX_SWIM, REAP_AFTER, Tuning},
-    view::{MemberId, MemberState},
+    view::{Member, MemberId, MemberState},
 };
 use outrigger_types::Mono;
 
@@ -44,6 +59,13 @@ pub struct Machine {
     own_record: FactRecord,
     /// Members whose facts came from a later generation than the known one, and that were not asked yet.
     outdated: BTreeSet<MemberId>,
+    checks: Checks,
+    detours: DetourBudget,
+    /// Members as they were when they announced a restart, and when that process was last seen.
+    restarting: BTreeMap<MemberId, (Arc<Member>, Mono)>,
+    /// When the last packet has arrived, and whether several members were silent then.
+    heard_at: Mono,
+    heard_in_partition: bool,
     rng: fastrand::Rng,
     has_left: bool,
 }
@@ -62,6 +84,11 @@ impl Machine {
             roster: Roster::new(id, needs_proof),
             own_record: own,
             outdated: BTreeSet::new(),
+            checks: Checks::default(),
+            detours: DetourBudget::default(),
+            restarting: BTreeMap::new(),
+            heard_at: now,
+            heard_in_partition: false,
             rng,
             has_left: false,
         }
@@ -124,10 +151,7 @@ impl Machine {
             }
             match entry.remove() {
                 ScheduledAction::Swim(timer) => self.handle_timer(timer),
-                ScheduledAction::TcpProbe => {
-                    let overdue = self.hooks.open_probe().map(Event::ProbeOverdue);
-                    self.hooks.out.extend(overdue.map(Output::Event));
-                }
+                ScheduledAction::TcpProbe => self.probe_over_tcp(),
                 ScheduledAction::Forget(gone) => self.forget(gone),
                 ScheduledAction::Nack { to, probe, .. } => {
                     self.hooks.send(&to, &[], Some(&Item::Nack { probe }));
@@ -225,6 +249,17 @@ impl Machine {
         self.hooks.broadcasts.add(&Item::Fact(self.own_record.clone()));
         let _ = self.swim.gossip(&mut self.hooks);
         self.gossip_updates();
+    }
+
+    /// Who holds which address.
+    pub fn addresses(&mut self) -> &mut Addresses {
+        &mut self.roster.addresses
+    }
+
+    /// Opens the addresses whose time is over. Those of lasting members stay closed if the operator `can_remove` members, and otherwise as
+    /// long as gossip remembers the dead.
+    pub fn expire_addresses(&mut self, can_remove: bool, now: Mono) {
+        self.roster.expire_addresses((!can_remove).then_some(REAP_AFTER), now);
     }
 
     /// The number of other live members.

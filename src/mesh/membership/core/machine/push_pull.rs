@@ -156,14 +156,6 @@ impl Machine {
         is_live && !self.roster.record(digest.id).is_some_and(has_left)
     }
 
-    /// Records a member after a direct connection on which it proved its identity: it is alive, and `record` has its
-    /// own facts.
-    pub fn record_verified(&mut self, digest: &MemberDigest, record: FactRecord, now: Mono) {
-        self.roster.confirm(digest.address, &record, now);
-        let remote = FullState { members: vec![digest.clone()], facts: vec![record] };
-        self.merge(remote, digest.id, now);
-    }
-
     /// Declares a member dead after another member has taken its address, or the operator has removed it.
     pub fn mark_dead(&mut self, id: MemberId, now: Mono) {
         self.hooks.now = now;
@@ -195,6 +187,8 @@ impl Machine {
         view.unanswered = self.hooks.unanswered.iter().copied().collect();
         view.relayed = self.hooks.relayed.iter().copied().collect();
         view.health_score = self.hooks.health.score;
+        view.failed_checks = self.failed_checks();
+        view.hears_nobody = !view.unanswered.is_empty() && self.has_lost_all(now);
         view
     }
 

@@ -47,11 +47,6 @@ impl Machine {
         }
     }
 
-    /// Whether many members answer only through others.
-    pub fn is_behind_firewall(&self) -> bool {
-        self.hooks.is_behind_firewall()
-    }
-
     /// Gives a server a copy of each gossip packet that may not arrive.
     pub(super) fn gossip_through_servers(&mut self) {
         if self.hooks.for_servers.is_empty() {

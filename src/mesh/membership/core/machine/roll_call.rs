@@ -4,15 +4,22 @@
 //! A member is *missing* while it is suspected, or after a call has found nobody at its address. If it stays so, it gets a last call.
 //! Servers, which reach all members, call some more for each one that they have found missing.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use super::{Event, Machine, Output, identity::Identity};
+use super::{
+    Machine,
+    calls::{CALL_TIMEOUT, Purpose},
+    identity::Identity,
+};
 use crate::core::{roster::MemberStatus, view::MemberId};
 use outrigger_types::Mono;
 
 /// What a connection to the address of a member has found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Presence {
+pub(super) enum Presence {
     /// Nothing has accepted it, or another member has.
     Nobody,
     /// The member, or a process that has not said who it is. Probes decide about one that hangs.
@@ -33,7 +40,13 @@ pub(super) struct RollCall {
 struct Missing {
     /// Its generation and incarnation. A later one is a sign of life.
     version: (u64, u16),
-    last_call: Mono,
+    since: Mono,
+}
+
+impl Missing {
+    fn new(status: &MemberStatus, since: Mono) -> Self {
+        Self { version: (status.generation, status.incarnation), since }
+    }
 }
 
 impl RollCall {
@@ -49,22 +62,21 @@ impl RollCall {
 }
 
 impl Machine {
-    /// Takes the result of [`Event::CallDue`].
-    pub fn record_presence(&mut self, id: MemberId, presence: Presence, now: Mono) {
-        self.hooks.now = now;
+    pub(super) fn record_presence(&mut self, id: MemberId, presence: Presence) {
+        let (now, patience) = (self.hooks.now, self.patience());
         self.hooks.roll_call.calling.remove(&id);
         self.review_missing();
         let status = self.roster.status_of(id).copied().filter(|status| status.state.is_live());
         match (presence, status, self.hooks.roll_call.missing.get(&id)) {
             (Presence::Nobody, Some(status), None) => {
-                let missing = self.missing_from_now(&status);
+                let missing = Missing::new(&status, now);
                 self.hooks.roll_call.missing.insert(id, missing);
                 self.hooks.roll_call.owed += CALLS_PER_LOSS;
                 // Perhaps only TCP is blocked.
                 let member = Identity { id, generation: status.generation, address: status.address };
                 let _ = self.swim.announce(member, &mut self.hooks);
             }
-            (Presence::Nobody, Some(status), Some(missing)) if missing.last_call <= now => {
+            (Presence::Nobody, Some(status), Some(missing)) if now.since(missing.since) >= patience => {
                 self.hooks.declared_dead.insert(id, (status.generation, now));
                 self.mark_dead(id, now);
             }
@@ -77,10 +89,12 @@ impl Machine {
     /// Begins the calls that are due.
     pub(super) fn call_roll(&mut self) {
         self.review_missing();
+        let patience = self.patience();
         let RollCall { missing, calling, owed, last } = &mut self.hooks.roll_call;
         let room = MAX_CALLS.saturating_sub(calling.len());
-        let is_due =
-            |(id, one): &(&MemberId, &Missing)| one.last_call <= self.hooks.now && !calling.contains(id);
+        let is_due = |(id, one): &(&MemberId, &Missing)| {
+            self.hooks.now.since(one.since) >= patience && !calling.contains(id)
+        };
         let mut due: Vec<MemberId> = missing.iter().filter(is_due).map(|(id, _)| *id).collect();
         // Each member tells the others what it finds, so they should not all begin with the same.
         self.rng.shuffle(&mut due);
@@ -97,8 +111,11 @@ impl Machine {
             *last = others.last().copied().unwrap_or(*last);
             due.extend(others);
         }
+        due.retain(|id| self.roster.status_of(*id).is_some());
         calling.extend(&due);
-        self.hooks.out.extend(due.into_iter().map(|id| Output::Event(Event::CallDue(id))));
+        for id in due {
+            self.call_silent(id, Purpose::RollCall, CALL_TIMEOUT);
+        }
     }
 
     /// Forgets the members that have died or shown signs of life, and adds those that are suspected.
@@ -109,17 +126,17 @@ impl Machine {
             })
         });
         let new = self.hooks.suspected.keys().filter(|id| !self.hooks.roll_call.missing.contains_key(id));
-        let new: Vec<(MemberId, Missing)> =
-            new.filter_map(|id| Some((*id, self.missing_from_now(self.roster.status_of(*id)?)))).collect();
+        let new: Vec<(MemberId, Missing)> = new
+            .filter_map(|id| Some((*id, Missing::new(self.roster.status_of(*id)?, self.hooks.now))))
+            .collect();
         self.hooks.roll_call.missing.extend(new);
     }
 
-    fn missing_from_now(&self, status: &MemberStatus) -> Missing {
+    /// How long a member is missing before its last call: twice the longest suspicion, so that an accuser that lives has ended the
+    /// matter before all others call. It falls with the number of members and the load, also for those that are already missing.
+    fn patience(&self) -> Duration {
         let tuning = &self.hooks.tuning;
-        let longest_suspicion = tuning.min_suspicion(self.hooks.members) * tuning.suspicion_max_mult;
-        // Twice, so that an accuser that lives has ended the matter before all others call.
-        let last_call = self.hooks.now.after(2 * longest_suspicion * self.slowdown());
-        Missing { version: (status.generation, status.incarnation), last_call }
+        2 * tuning.min_suspicion(self.hooks.members) * tuning.suspicion_max_mult * self.slowdown()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use foca::{Header, Message};
 
-use super::{Machine, hooks::ScheduledAction, identity::Identity};
+use super::{Machine, calls::Purpose, hooks::ScheduledAction, identity::Identity};
 use crate::core::view::MemberId;
 use outrigger_types::Mono;
 
@@ -15,14 +15,15 @@ impl Machine {
         }
     }
 
-    /// The number of members that are suspected, by this node or by others.
-    pub fn num_suspects(&self) -> usize {
-        self.hooks.suspected.len()
+    pub(super) fn probe_over_tcp(&mut self) {
+        if let Some(id) = self.hooks.open_probe() {
+            self.call_silent(id, Purpose::Probe, self.hooks.tuning.ask_timeout() * self.slowdown());
+        }
     }
 
     /// Records that `id` has answered on a connection. If the probe has failed by now, the member is suspected until it refutes
     /// that, but this node does not declare it dead.
-    pub fn record_tcp_answer(&mut self, id: MemberId, now: Mono) {
+    pub(super) fn record_tcp_answer(&mut self, id: MemberId, now: Mono) {
         self.hooks.now = now;
         self.hooks.suspicions.remove(&id);
         let Some(status) = self.roster.status_of(id).copied() else { return };

@@ -17,7 +17,7 @@ fn machine(number: u64) -> Machine {
         generation: 1,
         address: ([10, 0, 0, number as u8], 7946).into(),
         tuning: Tuning::for_profile(Profile::Lan),
-        facts: facts(&format!("n{number}")),
+        facts: Facts { version: "0.6.0".into(), ..facts(&format!("n{number}")) },
         published_at: 0,
         needs_proof: false,
         rng: fastrand::Rng::with_seed(number),
@@ -81,6 +81,7 @@ struct TestMesh {
     /// Sender, receiver, packet.
     packets: VecDeque<(usize, usize, Vec<u8>)>,
     events: Vec<(usize, Event)>,
+    calls: Vec<(usize, Call)>,
 }
 
 impl TestMesh {
@@ -103,7 +104,13 @@ impl TestMesh {
         for machine in &mut machines {
             all.iter().for_each(|knowledge| machine.merge(knowledge.clone(), MemberId(0), Mono::ZERO));
         }
-        let mut table = Self { machines, now: Mono::ZERO, packets: VecDeque::new(), events: Vec::new() };
+        let mut table = Self {
+            machines,
+            now: Mono::ZERO,
+            packets: VecDeque::new(),
+            events: Vec::new(),
+            calls: Vec::new(),
+        };
         table.collect();
         table.packets.clear();
         table.events.clear();
@@ -119,6 +126,8 @@ impl TestMesh {
                         self.packets.extend(to.map(|to| (from, to, packet)));
                     }
                     Output::Event(event) => self.events.push((from, event)),
+                    Output::Call(call) => self.calls.push((from, call)),
+                    Output::AskServers(_) => {}
                 }
             }
         }
@@ -146,6 +155,22 @@ impl TestMesh {
             }
         }
         self.now = end;
+    }
+
+    /// Ends the calls that have begun. Those for which `passes` returns `true` are answered. Returns whom they were for.
+    fn finish_calls(&mut self, passes: impl Fn(usize, usize) -> bool) -> Vec<(MemberId, bool)> {
+        let calls = std::mem::take(&mut self.calls);
+        let finish = |(from, call): (usize, Call)| {
+            let to = call.member.0 as usize;
+            let answer = self.machines.get(to).filter(|_| passes(from, to)).map(|called| Answer {
+                info: called.own_info(),
+                service: None,
+                peer: Some(call.address.ip()),
+            });
+            let result = answer.ok_or(Failure::Unreachable(String::new()));
+            (call.member, self.machines[from].finish_call(&call, result, self.now))
+        };
+        calls.into_iter().map(finish).collect()
     }
 
     fn score(&self, of: usize) -> u8 {
@@ -222,10 +247,8 @@ fn a_member_that_answers_only_over_tcp_is_not_suspected() {
             mesh.run(SECOND / 10, |from, to| from != 0 && to != 0);
             for (at, event) in std::mem::take(&mut mesh.events) {
                 assert!(!matches!(event, Event::ProbeFailed(_)), "{at}: {event:?}");
-                if let Event::ProbeOverdue(id) = event {
-                    mesh.machines[at].record_tcp_answer(id, mesh.now);
-                }
             }
+            mesh.finish_calls(|_, _| true);
         }
         assert_eq!(mesh.machines[1].view(mesh.now).unanswered, [MemberId(0)]);
     }
@@ -336,13 +359,9 @@ fn five_survivors_find_a_thousand_dead_within_three_minutes() {
     // Each call takes three seconds, as to a machine that has vanished.
     for round in 1..=60 {
         mesh.run(3 * SECOND, |_, _| true);
-        for (at, event) in std::mem::take(&mut mesh.events) {
+        calls += mesh.finish_calls(|_, _| true).iter().filter(|(_, is_answered)| *is_answered).count();
+        for (_, event) in std::mem::take(&mut mesh.events) {
             assert!(!matches!(event, Event::Member { id: MemberId(..5), state: MemberState::Dead, .. }));
-            if let Event::CallDue(id) = event {
-                calls += usize::from(id.0 < 5);
-                let presence = if id.0 < 5 { Presence::Somebody } else { Presence::Nobody };
-                mesh.machines[at].record_presence(id, presence, mesh.now);
-            }
         }
         if round % 10 == 0 {
             let state = mesh.machines[0].local_state();
@@ -359,15 +378,11 @@ fn a_server_that_is_cut_off_for_seconds_accuses_only_those_that_it_has_probed() 
     let mut called = BTreeSet::new();
     for step in 0..400 {
         let is_cut_off = step < 30;
-        mesh.run(SECOND / 10, |from, to| !is_cut_off || (from != 0 && to != 0));
-        for (at, event) in std::mem::take(&mut mesh.events) {
+        let passes = |from, to| !is_cut_off || (from != 0 && to != 0);
+        mesh.run(SECOND / 10, passes);
+        called.extend(mesh.finish_calls(passes).into_iter().filter(|(_, is_answered)| !is_answered));
+        for (_, event) in std::mem::take(&mut mesh.events) {
             assert!(!matches!(event, Event::Member { id: MemberId(1..), state: MemberState::Dead, .. }));
-            if let Event::CallDue(id) = event {
-                let is_reached = !is_cut_off || (at != 0 && id.0 != 0);
-                called.extend((!is_reached).then_some(id));
-                let presence = if is_reached { Presence::Somebody } else { Presence::Nobody };
-                mesh.machines[at].record_presence(id, presence, mesh.now);
-            }
         }
     }
     assert!(called.len() > 30, "{called:?}");

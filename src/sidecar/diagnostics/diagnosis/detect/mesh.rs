@@ -87,6 +87,9 @@ fn network(found: &mut Findings<'_>) {
     for address in &mesh.gone_addresses {
         found.add(AddressGone, Fact::None).subject(&address.to_string());
     }
+    for (address, node, service) in &mesh.closed_addresses {
+        found.add(AddressClosed, Fact::None).subject(&address.to_string()).about(node, service);
+    }
     if let Some((caller, address)) = &mesh.unannounced_call {
         found.add(AddressUnannounced, Fact::Unannounced(caller, address));
     }

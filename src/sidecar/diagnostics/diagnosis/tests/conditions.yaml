@@ -378,6 +378,11 @@ a slow endpoint:
   seen: { calls: [{ endpoint_count: 2, endpoints: [{ trouble: [{ slow: { responses: 3, millis: 500, others_micros: 9 } }, 0] }] }] }
   is: warning endpoint-slow
 
+the address of a member that is away:
+  seen: { mesh: { closed_addresses: [[10.0.0.7, db-1, db]] } }
+  is: warning address-closed
+  says: ["calls to 10.0.0.7 fail", "outrigger members remove db/db-1"]
+
 a lost address:
   seen: { mesh: { gone_addresses: [10.0.0.1] } }
   is: error address-gone

@@ -1,6 +1,11 @@
 //! Collects what the sidecar sees of the other members and of the store.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    cmp::Reverse,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use super::Collector;
 use crate::{
@@ -9,7 +14,7 @@ use crate::{
 };
 use outrigger_identity::IdentitySource;
 use outrigger_journal::CONNECTION_MEMORY;
-use outrigger_membership::{Facts, JoinState, Member, MemberId, MemberState, Routable};
+use outrigger_membership::{Facts, JoinState, Member, MemberId, MemberState, Routable, Whereabouts};
 use outrigger_net::Link;
 use outrigger_store::{Quorum, QuorumStatus, Replicated as _, StoreStatus, core::bootstrap::StoreId};
 use outrigger_trust::{Trust, core::meetings::Verdict};
@@ -71,6 +76,7 @@ impl Collector<'_> {
             can_call_others: others().any(|member| member.routable != Routable::No),
             gone_addresses: view.gone_addresses.clone(),
             unannounced_call: unannounced.map(|call| (call.caller.to_string(), call.destination.to_string())),
+            closed_addresses: self.closed_addresses(),
             original: view.original,
             copies: view
                 .copies
@@ -84,6 +90,32 @@ impl Collector<'_> {
             absent: self.running.absent_machines.to_vec(),
             cut_off_limits: cut_off_limits.collect(),
         }
+    }
+
+    fn closed_addresses(&self) -> Vec<(IpAddr, String, String)> {
+        /// Longer than a restart.
+        const AWAY_FOR: Duration = Duration::from_secs(30);
+        let Some(known) = self.snapshot.passthrough.as_ref().map(|all| &all.sidecars) else {
+            return Vec::new();
+        };
+        let mut found = Vec::new();
+        for holding in self.view.addresses.iter().filter(|one| one.hold.is_closed()) {
+            let Whereabouts::Away(Reverse(since)) = holding.whereabouts else { continue };
+            let is_present = |ip: IpAddr| {
+                let mut here = self.view.addresses.iter().filter(|one| one.whereabouts == Whereabouts::Here);
+                here.any(|one| one.addresses().any(|other| other == ip))
+            };
+            let is_called = |ip: &IpAddr| {
+                let mut calls = known.at(*ip).iter().filter_map(|sidecar| sidecar.live.called_at());
+                calls.any(|at| at.since(since) >= AWAY_FOR && self.is_within(at, CONNECTION_MEMORY))
+                    && !is_present(*ip)
+            };
+            let Facts { node, service, .. } = &*holding.facts;
+            found.extend(
+                holding.addresses().find(is_called).map(|ip| (ip, node.to_string(), service.to_string())),
+            );
+        }
+        found
     }
 
     fn with_same_certificate(&self) -> Vec<(SocketAddr, Option<String>)> {
