@@ -27,7 +27,7 @@ use crate::{
 };
 use outrigger_identity::{
     CertificateInfo,
-    ca::{CaError, Candidate, Fingerprint, JoinToken, NodeName, Presented, Proof, Signed},
+    ca::{CaError, Candidate, Fingerprint, JoinToken, NodeName, Presented, Proof, Signed, Stamp},
 };
 use outrigger_rt::clock;
 use outrigger_telemetry::metrics::{CaRequest, CaResult};
@@ -334,12 +334,19 @@ async fn is_replaced(shared: &CaServerState, certificate: &CertificateInfo) -> b
 
 /// Whether it is certain that no replica has a record of `certificate`, or that they have forgotten its member.
 async fn is_unknown(shared: &CaServerState, certificate: &CertificateInfo) -> bool {
+    /// The replicas learn of new pods and tasks only seconds after they were admitted, also if they are asked to look.
+    const ON_ITS_WAY: Duration = Duration::from_secs(30);
     let is_recorded = || {
         certificate.serial.parse().is_ok_and(|serial| {
             shared.published.load().serials.contains(&serial) && !shared.authority.has_forgotten(serial)
         })
     };
-    if is_recorded() || (shared.is_replicated && shared.orders.sync().await.is_err()) {
+    let is_new =
+        |presented: Presented| Stamp::from(clock::wall()) < presented.to_leaf().issued_at.plus(ON_ITS_WAY);
+    if is_recorded()
+        || (certificate.disposable.is_some() && Presented::of(certificate).is_some_and(is_new))
+        || (shared.is_replicated && shared.orders.sync().await.is_err())
+    {
         return false;
     }
     shared.catch_up().await;
