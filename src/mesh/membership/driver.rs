@@ -70,6 +70,8 @@ const TICK: Duration = Duration::from_millis(250);
 /// some members, up to the second value.
 const REFRESH_TICKS: [u32; 2] = [4, 16];
 const MEMBERS_PER_REFRESH_TICK: usize = 16;
+/// The addresses of members are stored at each tick, and one tick less often for this many members, because the file grows with them.
+const MEMBERS_PER_STORE_TICK: usize = 32;
 /// Number of ticks after which a member that announces another name is asked for its certificate, which may have that name by now.
 const NAME_CHECK_TICKS: u32 = 80;
 /// Number of leave messages, and the pause between them.
@@ -477,7 +479,9 @@ impl Driver {
         }
         self.follow_address();
         self.remember_members();
-        self.store_addresses();
+        if self.ticks.is_multiple_of(1 + (self.machine.num_peers() / MEMBERS_PER_STORE_TICK) as u32) {
+            self.store_addresses();
+        }
         self.tend_record();
         self.reconnect_servers(clock::now());
         self.start_due_tasks();

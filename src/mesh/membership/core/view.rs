@@ -205,7 +205,14 @@ impl MembershipView {
         let is_same = |(one, other): (&Arc<Member>, &Arc<Member>)| {
             one == other || **one == Member { round_trip: one.round_trip, ..Member::clone(other) }
         };
+        // In a large mesh, first packets of members keep arriving for minutes. They change nothing for a call.
+        let has_same_effect = |(one, other): (&Arc<Holding>, &Arc<Holding>)| {
+            let are_pending = one.hold.is_pending() && other.hold.is_pending();
+            one == other || (are_pending && **one == Holding { hold: one.hold, ..Holding::clone(other) })
+        };
         self.members.len() == other.members.len()
+            && self.addresses.len() == other.addresses.len()
+            && self.addresses.iter().zip(&other.addresses).all(has_same_effect)
             && self.members.iter().zip(&other.members).all(is_same)
             && self.without_members() == other.without_members()
     }
@@ -216,7 +223,7 @@ impl MembershipView {
             unlocated: self.unlocated.clone(),
             needs: self.needs.clone(),
             failed_checks: self.failed_checks.clone(),
-            addresses: self.addresses.clone(),
+            addresses: Vec::new(),
             callers: self.callers.clone(),
             relayed: self.relayed.clone(),
             gone_addresses: self.gone_addresses.clone(),
