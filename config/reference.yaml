@@ -613,6 +613,16 @@ intentions:
       # For each claim listed here, the verified token of the end user must have one of the listed values. Default: no token is
       # required
       claims: { role: [admin, owner] }
+    - source: anonymous
+      action: deny
+      # The rule applies only to requests and connections for these ports. For the application, that is the port on which it
+      # listens, however it was called. Default: all ports; example
+      ports: [9100]
+      # The rule does not apply to a caller in `sources`, nor to a request in `permissions`. An exception neither allows nor denies:
+      # the other rules decide. Default: none
+      except:
+        sources: [prometheus] # Callers, each like `source`; example
+        permissions: [{ path: /healthz }] # Requests, each like an item of `permissions`; example
   jwt: # Default: none. Accepted tokens of end users (`Authorization: Bearer`). Requests with an invalid token get a 401 reply
     - issuer: https://idp.example # Required. The `iss` claim of the tokens; example
       audiences: [web] # The token must have one of these audiences. Default: any; example
@@ -649,6 +659,9 @@ intentions:
     # client's headers of the same name. Default: none; example
     upstream_headers: [x-team]
     client_headers: [content-type, location, set-cookie, www-authenticate] # Response headers of a rejection that are forwarded to the client
+    # The service is not asked about these callers (`sources`) and requests (`permissions`), which are written as in a rule that
+    # allows. Default: none; example
+    except: { permissions: [{ path: /healthz }, { path: /login }] }
 
 # Gossip, by which sidecars discover each other. All members use the same key. A service is discovered in the mesh if it has
 # neither `endpoints` nor `dns`, or if a route or listener names it and `services` does not list it. Adding or removing this

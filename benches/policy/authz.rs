@@ -7,8 +7,8 @@ use http::{HeaderMap, HeaderValue, Method};
 use outrigger::{
     policy::{
         authz::{
-            Action, EnforcementMode, Intentions, IntentionsParams, Permission, Policy, Request, RuleParams,
-            RuleSource, Scope,
+            Action, EnforcementMode, Exceptions, Intentions, IntentionsParams, Permission, Policy, Port,
+            Request, RuleParams, RuleSource, Scope,
         },
         route::PathPattern,
     },
@@ -31,6 +31,8 @@ fn policy(count: usize, domain: &TrustDomain) -> Policy {
         action: if index % 10 == 1 { Action::Deny } else { Action::Allow },
         scope: under(if index % 10 == 1 { "/admin" } else { "/api/v1" }),
         claims: Vec::new(),
+        ports: Vec::new(),
+        except: Exceptions::default(),
     };
     let rules = (0..count).map(rule).collect();
     let params = IntentionsParams {
@@ -59,6 +61,7 @@ pub(super) fn decide(criterion: &mut Criterion) {
             let caller = caller.and_then(|name| domain.service(&name).ok());
             let host = HeaderValue::from_static("api");
             let request = Request {
+                port: Port::Application(8080),
                 source: caller.as_ref(),
                 method: &Method::GET,
                 path,

@@ -41,6 +41,7 @@ use outrigger::{
         tcp::{
             client_hello::HelloReader,
             first_line::{self, FirstLine, MAX_LINE_LEN},
+            screen::{Forbidden, Screen},
         },
     },
     telemetry::{Propagation, request_id, trace},
@@ -309,8 +310,13 @@ pub(crate) fn proxy_protocol(bytes: &[u8]) {
     }
 }
 
-/// Parses the first line of a redirected connection: once there is a result, more bytes do not change it.
+/// Parses the first line of a redirected connection: once there is a result, more bytes do not change it. What a
+/// screen admits does not depend on how the bytes are split.
 pub(crate) fn first_line(bytes: &[u8]) {
+    for forbidden in [Forbidden::Requests, Forbidden::Identities, Forbidden::IdentitiesInText] {
+        let mut split = Screen::new(forbidden);
+        assert_eq!(bytes.chunks(1).all(|byte| split.admits(byte)), Screen::new(forbidden).admits(bytes));
+    }
     let bytes = &bytes[..bytes.len().min(MAX_LINE_LEN)];
     let is_undecided =
         |result: &FirstLine<'_>| matches!(result, FirstLine::MaybeHttp | FirstLine::MaybeOther);

@@ -27,6 +27,8 @@ pub enum Need {
     LocalAddress,
     /// A kernel that responds to sock_diag(7). Only for [`has_if`].
     SockDiag,
+    /// The right to create network namespaces, and `ip`. Only for [`has_if`].
+    Namespaces,
 }
 
 /// Whether the machine has `need`. If not, reports that the calling test skips all or some of its checks.
@@ -41,7 +43,9 @@ pub fn has(need: Need) -> bool {
         Need::Openssl => runs("version"),
         Need::Root => fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0),
         Need::Ipv6 => TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok(),
-        Need::LocalAddress | Need::SockDiag => unreachable!("the test finds {need:?} and calls `has_if`"),
+        Need::LocalAddress | Need::SockDiag | Need::Namespaces => {
+            unreachable!("the test finds {need:?} and calls `has_if`")
+        }
     };
     has_if(need, is_there.then_some(())).is_some()
 }
@@ -75,6 +79,7 @@ impl Need {
             Self::Ipv6 => "ipv6",
             Self::LocalAddress => "local-address",
             Self::SockDiag => "sock-diag",
+            Self::Namespaces => "namespaces",
         }
     }
 }

@@ -9,6 +9,7 @@ pub(crate) mod footprint;
 pub(crate) mod frames;
 pub(crate) mod http2;
 pub(crate) mod machine;
+pub(crate) mod own_network;
 pub(crate) mod sidecar;
 pub(crate) mod streams;
 pub(crate) mod tls;

@@ -129,6 +129,7 @@ PARTS: dict[str, list[Entry]] = {
         quick(Lane.OTHERS, "captured"),
         Entry(Lane.OTHERS, "capture_rules"),
         Entry(Lane.OTHERS, "rejected_clients"),
+        Entry(Lane.OTHERS, "proxy_applications"),
         Entry(Lane.CLUSTERS, "addresses"),
         Entry(Lane.CLUSTERS, "false_claims"),
         Entry(Lane.CLUSTERS, "first_call"),
@@ -159,6 +160,7 @@ PARTS: dict[str, list[Entry]] = {
     "upgrade": [
         quick(Lane.CLUSTERS, "upgrade"),
         Entry(Lane.CLUSTERS, "admin_json"),
+        Entry(Lane.CLUSTERS, "older_rules"),
         Entry(Lane.CLUSTERS, "rare_caller --last-release --pause 5", "rare_caller --last-release"),
         Entry(Lane.CLUSTERS, "egress --only neighbours"),
         Entry(Lane.CLUSTERS, "causes --only wrong-port --last-release web-1 cart-1 pay-2"),

@@ -101,10 +101,27 @@ pub struct ServiceAccess {
 pub struct CallerAccess {
     /// A service, a pattern, a SPIFFE ID, `*` or `anonymous`.
     pub from: String,
-    /// `allow`, `deny`, or `partly`: it depends on the request.
+    /// `allow`, `deny`, or `partly`: it depends on the request or the port.
     pub access: String,
     /// The rules for this caller. Only the called service and the operator see the names of rules from a configuration file.
     pub rules: Vec<String>,
+    /// Its access at each port that these rules name.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<PortAccess>,
+    /// The rules whose `except` names this caller.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub excepted_by: Vec<String>,
+}
+
+/// What a caller may do at one port.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct PortAccess {
+    /// The port.
+    pub port: u16,
+    /// `allow`, `deny`, or `partly`: it depends on the request.
+    pub access: String,
 }
 
 /// A rate limit at one instance.

@@ -41,9 +41,10 @@ use crate::{
     upstream::pool::Pools,
 };
 use outrigger_net::SockDiag;
+use outrigger_policy::authz::Port;
 use outrigger_rt::{self as rt, DrainWatch, Phase};
 use outrigger_snapshot::{
-    Cluster, MissingServices, SnapshotCell,
+    Cluster, InboundApp, MissingServices, SnapshotCell,
     listeners::{ListenersParams, MtlsMode},
     recent_requests::Recorder,
 };
@@ -196,6 +197,8 @@ pub(crate) struct Downstream {
     pub(crate) only_probes: bool,
     /// With `only_probes`, the port that the client has called.
     pub(crate) probed_port: u16,
+    /// How its requests have come.
+    pub(crate) carriage: Carriage,
     /// What access decisions need of the caller.
     pub(crate) decisions: CallerState,
     pub(crate) state: Rc<ConnState>,
@@ -209,10 +212,42 @@ pub(crate) struct Downstream {
     pub(crate) last_pods: last_pods::LastPods,
 }
 
+/// How the requests of a connection have reached the sidecar, and whom they are for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Carriage {
+    /// The client has meant this listener.
+    Listener,
+    /// The client has meant the port of the application, and no other sidecar has read its requests.
+    AsSent,
+    /// The same, for another program on this machine. Of the checks for the application, only the rules apply.
+    ToProgram,
+    /// A sidecar sends them in blocks, but the application is configured to take bytes. The caller needs the right to send any.
+    ToBytes,
+}
+
+impl Carriage {
+    /// Whether the requests are those of one client, as it has written them.
+    pub(crate) fn is_as_sent(self) -> bool {
+        matches!(self, Self::AsSent | Self::ToProgram)
+    }
+}
+
 impl Downstream {
+    /// Where the requests of this inbound connection end.
+    #[inline]
+    pub(crate) fn port(&self, application: &InboundApp) -> Port {
+        match self.intercepted.as_ref().map(|called| called.destination.port()) {
+            Some(port) if self.carriage == Carriage::ToProgram => Port::Program(port),
+            called => application.port_for(called),
+        }
+    }
+
     /// Returns the local application as this inbound connection reaches it, if that differs from `cluster`.
     #[inline]
     pub(crate) fn application(&self, cluster: &Arc<Cluster>) -> Option<Arc<Cluster>> {
+        if self.carriage == Carriage::ToProgram {
+            return None;
+        }
         let called = self.intercepted.as_ref().filter(|_| self.side == Direction::Inbound);
         let at_port = called.map(|called| called.application(cluster));
         match &self.caller_address {
@@ -234,7 +269,8 @@ impl Downstream {
     /// Returns the connection if it carries the requests of only one client. Connections from sidecars are shared by
     /// many.
     pub(crate) fn single_client(&self, version: Version) -> Option<Rc<ConnState>> {
-        (self.caller.is_none() && version != Version::HTTP_2).then(|| Rc::clone(&self.state))
+        ((self.caller.is_none() || self.carriage.is_as_sent()) && version != Version::HTTP_2)
+            .then(|| Rc::clone(&self.state))
     }
 
     /// Completes when all remaining work of the connection must be dropped.

@@ -384,6 +384,13 @@ pub enum OnBehalfOf {
         /// As in [`Onward`](super::Onward).
         source: Option<IpAddr>,
     },
+    /// A connection of a member to another program on this machine than the application.
+    Member {
+        /// The address that its TCP connection comes from.
+        peer: SocketAddr,
+        /// The address of this machine that it has called, if the program is to see that of `peer`.
+        called: Option<IpAddr>,
+    },
 }
 
 /// One endpoint in a snapshot.

@@ -15,7 +15,7 @@ use super::{
 };
 use outrigger_identity::jwt::Verifier;
 use outrigger_policy::{
-    authz::{Action, EnforcementMode, Policy},
+    authz::{Action, EnforcementMode, Exceptions, Policy, Port},
     route::RouteTable,
 };
 use outrigger_telemetry::{
@@ -121,6 +121,25 @@ impl InboundApp {
         }
     }
 
+    /// Where a call to the application ends. `called` is the port that the client has named, which counts in a pod.
+    #[must_use]
+    #[inline]
+    pub fn port_for(&self, called: Option<u16>) -> Port {
+        match self.has_all_ports {
+            true => called.map_or(Port::Undecided, Port::Application),
+            false => self.port().map_or(Port::Socket, Port::Application),
+        }
+    }
+
+    /// Where a connection to the port `number` of this machine ends.
+    #[must_use]
+    pub fn port_at(&self, number: u16) -> Port {
+        match self.port() {
+            Some(own) if own != number => Port::Program(number),
+            Some(_) | None => self.port_for(Some(number)),
+        }
+    }
+
     /// Whether the application has not accepted the last connection. The mesh is told, because callers without mutual TLS, and
     /// those of older releases, would lose requests and connections to find that out.
     #[must_use]
@@ -128,21 +147,27 @@ impl InboundApp {
         !self.has_all_ports && self.cluster.endpoints.iter().any(|endpoint| !endpoint.live.is_reachable())
     }
 
-    /// Whether raw connections may reach the application. False if every request must carry something, such as a token,
+    /// Whether raw connections of `caller` may reach the application. False if every request must carry something, such as a token,
     /// because that cannot be checked in a byte stream.
     #[must_use]
-    pub fn allows_raw_tcp(&self) -> bool {
-        self.ext_authz.is_none() && !self.jwt.as_ref().is_some_and(|verifier| verifier.is_required())
+    pub fn allows_raw_tcp(&self, caller: Option<&SpiffeId>) -> bool {
+        (self.ext_authz.is_none() || self.authz.is_exempt_source(caller))
+            && !self.jwt.as_ref().is_some_and(|verifier| verifier.is_required())
     }
 
-    /// Whether `caller` may send requests, or some of them, but no raw connection. Counts and logs nothing.
+    /// Whether `caller` may send requests, or some of them, to `port`, but no raw connection. Counts and logs nothing.
     #[must_use]
-    pub fn allows_only_http(&self, caller: Option<&SpiffeId>) -> bool {
+    pub fn allows_only_http(&self, caller: Option<&SpiffeId>, port: Port) -> bool {
         let is_enforced = self.authz.mode() == EnforcementMode::Enforce;
-        let is_raw_denied = is_enforced && self.authz.decide_connection(caller).action == Action::Deny;
-        self.cluster.params.protocol != Protocol::Tcp
-            && (is_raw_denied || !self.allows_raw_tcp())
-            && (!is_enforced || self.authz.may_allow_requests(caller))
+        let is_raw_denied = is_enforced && self.authz.decide_connection(caller, port).action == Action::Deny;
+        let needs_requests = match port {
+            Port::Program(_) => is_raw_denied,
+            Port::Application(_) | Port::Socket | Port::Undecided => {
+                self.cluster.params.protocol != Protocol::Tcp
+                    && (is_raw_denied || !self.allows_raw_tcp(caller))
+            }
+        };
+        needs_requests && (!is_enforced || self.authz.may_allow_requests(caller, port))
     }
 }
 
@@ -244,7 +269,7 @@ impl MeshSnapshot {
 }
 
 /// External authorization of inbound requests.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct ExtAuthzParams {
     /// Name of the authorization service: a configured service that speaks HTTP.
     pub service: Arc<str>,
@@ -262,6 +287,8 @@ pub struct ExtAuthzParams {
     pub upstream_headers: Vec<HeaderName>,
     /// Headers of a denying response that are passed to the client.
     pub client_headers: Vec<HeaderName>,
+    /// What the service is not asked about.
+    pub except: Exceptions,
 }
 
 /// External authorization with its service and metrics resolved.

@@ -8,8 +8,8 @@ use std::{
 };
 
 use super::{
-    Cluster, Destination, Endpoint, EndpointLive, FailureProtection, Forward, OnBehalfOf, Onward, Route,
-    RouteAction, SelectionId, Selections, Sidecars, Traffic, UpstreamTls,
+    Cluster, ClusterLive, Destination, Endpoint, EndpointLive, FailureProtection, Forward, OnBehalfOf,
+    Onward, Route, RouteAction, SelectionId, Selections, Sidecars, Traffic, UpstreamTls,
 };
 use outrigger_policy::{
     affinity::SessionId,
@@ -36,6 +36,8 @@ pub struct Passthrough {
     pub cluster: Cluster,
     /// Metrics of its HTTP requests.
     pub http: Arc<HttpMetrics>,
+    /// Metrics of the requests of members to other ports than the application's.
+    pub inbound_http: Arc<HttpMetrics>,
     /// Connections from the network.
     pub inbound: PassthroughSide,
     /// Connections from the application.
@@ -63,7 +65,9 @@ impl Route {
         let endpoint = forward.destinations.first()?.cluster.endpoints.first()?;
         match (endpoint.on_behalf_of.as_deref()?, &endpoint.address) {
             (OnBehalfOf::Program { .. }, EndpointAddress::Tcp(address)) => Some(*address),
-            (OnBehalfOf::Caller { .. }, _) | (_, EndpointAddress::Unix(_)) => None,
+            (OnBehalfOf::Caller { .. } | OnBehalfOf::Member { .. }, _) | (_, EndpointAddress::Unix(_)) => {
+                None
+            }
         }
     }
 }
@@ -86,6 +90,35 @@ impl Passthrough {
         client: SocketAddr,
         source: Option<IpAddr>,
     ) -> (Arc<Route>, Arc<EndpointLive>) {
+        let tls = self.tls_to(destination, client, source);
+        self.route(destination, OnBehalfOf::Program { client, source }, tls, (&self.cluster.live, &self.http))
+    }
+
+    /// Like [`Self::route_to`], for a connection of a member to a program on this machine. The other arguments are those of
+    /// [`OnBehalfOf::Member`].
+    pub fn route_to_program(
+        &self,
+        destination: SocketAddr,
+        peer: SocketAddr,
+        called: Option<IpAddr>,
+    ) -> (Arc<Route>, Arc<EndpointLive>) {
+        // Its results and its load must not count as those of the application's own calls.
+        let live = Arc::default();
+        self.route(
+            destination,
+            OnBehalfOf::Member { peer, called },
+            UpstreamTls::None,
+            (&live, &self.inbound_http),
+        )
+    }
+
+    fn route(
+        &self,
+        destination: SocketAddr,
+        on_behalf_of: OnBehalfOf,
+        tls: UpstreamTls,
+        (service, metrics): (&Arc<ClusterLive>, &Arc<HttpMetrics>),
+    ) -> (Arc<Route>, Arc<EndpointLive>) {
         let address = EndpointAddress::Tcp(destination);
         // The endpoint exists for one connection only, too short for a circuit breaker or outlier detection.
         let protection = FailureProtection {
@@ -100,13 +133,13 @@ impl Passthrough {
             node: None,
             alternate: None,
             serves_external_clients: false,
-            on_behalf_of: Some(Box::new(OnBehalfOf::Program { client, source })),
+            on_behalf_of: Some(Box::new(on_behalf_of)),
             weight: 1,
             priority: 0,
             tags: Tags::default(),
             session: SessionId::of(""),
             live: Arc::clone(&live),
-            cluster: Arc::clone(&self.cluster.live),
+            cluster: Arc::clone(service),
             service: Arc::clone(&self.cluster.params.name),
             metrics: Arc::clone(&self.cluster.metrics),
             protection: Arc::new(protection),
@@ -115,13 +148,13 @@ impl Passthrough {
         let name = Arc::clone(&params.name);
         let endpoints = vec![endpoint];
         let cluster = Cluster {
-            tls: self.tls_to(destination, client, source),
+            tls,
             selections: Selections::new(&params, &[], &endpoints, 0),
             zone: None,
             versions: None,
             params,
             endpoints,
-            live: Arc::clone(&self.cluster.live),
+            live: Arc::clone(service),
             metrics: Arc::clone(&self.cluster.metrics),
         };
         let route = Route {
@@ -134,7 +167,7 @@ impl Passthrough {
                     calls: self.cluster.params.calls.clone(),
                     cluster: Arc::new(cluster),
                     selection: SelectionId::ALL,
-                    metrics: Arc::clone(&self.http),
+                    metrics: Arc::clone(metrics),
                 }],
                 total_weight: 1,
                 failover: false,

@@ -9,6 +9,7 @@ use std::{
 
 use http::Method;
 
+use outrigger_policy::authz::Port;
 use outrigger_types::{Mono, SpiffeId};
 
 const MAX_CALLERS: usize = 256;
@@ -27,6 +28,8 @@ pub struct RecentCallers(Mutex<HashMap<Option<SpiffeId>, VecDeque<SampledCall>>>
 pub struct SampledCall {
     /// Method and path; `None` for a connection that is forwarded as bytes.
     pub target: Option<(Method, Box<str>)>,
+    /// Where it went.
+    pub port: Port,
     /// Number of calls that it stands for.
     pub weight: u32,
     at: Mono,
@@ -34,7 +37,13 @@ pub struct SampledCall {
 
 impl RecentCallers {
     /// Stores a call. With too many callers, it forgets the one that has been quiet for longest.
-    pub fn record(&self, caller: Option<&SpiffeId>, target: Option<(&Method, &str)>, weight: u32, at: Mono) {
+    pub fn record(
+        &self,
+        (caller, port): (Option<&SpiffeId>, Port),
+        target: Option<(&Method, &str)>,
+        weight: u32,
+        at: Mono,
+    ) {
         if target.is_some_and(|(method, path)| method.as_str().len() + path.len() > MAX_PATH_BYTES) {
             return;
         }
@@ -42,7 +51,7 @@ impl RecentCallers {
         let mut callers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let calls = callers.entry(caller.cloned()).or_default();
         calls.truncate(MAX_CALLS - 1);
-        calls.push_front(SampledCall { target, weight, at });
+        calls.push_front(SampledCall { target, port, weight, at });
         if callers.len() > MAX_CALLERS
             && let Some(quiet) = callers.iter().min_by_key(|(_, calls)| calls[0].at).map(|(id, _)| id.clone())
         {
@@ -73,10 +82,11 @@ mod tests {
         let lengths = |now| {
             recent.calls(now).into_iter().map(|(id, calls)| (id, calls.len())).collect::<HashMap<_, _>>()
         };
-        recent.record(None, None, 1, at(0));
-        (0..1000).for_each(|_| recent.record(Some(&id(0)), Some((&Method::GET, "/")), 1, at(1)));
+        recent.record((None, Port::Socket), None, 1, at(0));
+        (0..1000)
+            .for_each(|_| recent.record((Some(&id(0)), Port::Socket), Some((&Method::GET, "/")), 1, at(1)));
         assert_eq!(lengths(at(1)), HashMap::from([(None, 1), (Some(id(0)), MAX_CALLS)]));
-        (1..MAX_CALLERS).for_each(|number| recent.record(Some(&id(number)), None, 1, at(2)));
+        (1..MAX_CALLERS).for_each(|number| recent.record((Some(&id(number)), Port::Socket), None, 1, at(2)));
         assert_eq!((lengths(at(2)).len(), lengths(at(2)).get(&None)), (MAX_CALLERS, None));
         assert!(lengths(at(2).after(MAX_AGE)).is_empty());
     }

@@ -455,6 +455,7 @@ impl Builder<'_> {
         Passthrough {
             cluster,
             http,
+            inbound_http: HttpMetrics::resolve(self.registry, Direction::Inbound, PASSTHROUGH, PASSTHROUGH),
             inbound: side(Direction::Inbound, params.inbound),
             outbound: side(Direction::Outbound, params.outbound),
             egress: local.allowed_hosts(params),

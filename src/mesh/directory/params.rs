@@ -127,7 +127,10 @@ impl DirectoryParams {
 
     /// Compiles the rules. A pod knows that its mesh `has_namespaces`; other sidecars are told.
     pub fn policy(&self, has_namespaces: bool) -> Policy {
-        let policy = Policy::compile(&self.intentions, &self.trust_domain);
+        let mut policy = Policy::compile(&self.intentions, &self.trust_domain);
+        if let Some(ext_authz) = &self.ext_authz {
+            policy = policy.exempting(&ext_authz.except);
+        }
         match self.namespace() {
             None if !has_namespaces => policy,
             own => policy.confined_to(own.or_else(|| namespace_of(&self.local.name))),

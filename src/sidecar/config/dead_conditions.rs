@@ -11,7 +11,7 @@ use super::{
 };
 use outrigger_identity::jwt::JwtParams;
 use outrigger_policy::{
-    authz::{Action, RuleParams, Scope},
+    authz::{Action, RuleParams},
     route::{HeaderMatch, PathPattern, Pattern, ValueMatch},
 };
 
@@ -80,16 +80,18 @@ pub(super) fn warn_on_header(header: &HeaderMatch, span: Span, report: &mut Repo
 /// Warns about conditions of `rule` that only work in a rule that denies: one that allows sees the request as the
 /// application gets it, and compares it literally.
 pub(super) fn warn_on_rule(rule: &RuleParams, jwt: Option<&JwtParams>, span: Span, report: &mut Report) {
-    let (Scope::Permissions(permissions) | Scope::Role(_, permissions)) = &rule.scope else { return };
     let removes_token = jwt.is_some_and(|jwt| jwt.issuers.iter().any(|issuer| !issuer.forward_token));
-    for HeaderMatch { name, value } in permissions.iter().flat_map(|permission| &permission.headers) {
+    let conditions = rule
+        .all_permissions()
+        .flat_map(|(one, action)| one.headers.iter().map(move |header| (header, action)));
+    for (HeaderMatch { name, value }, action) in conditions {
         let text = match value {
             ValueMatch::Exact(text) | ValueMatch::Prefix(text) => Some(text.as_str()),
             ValueMatch::Regex(_) | ValueMatch::Present(_) => None,
         };
         let is_bearer = text.is_none_or(|text| text.to_ascii_lowercase().starts_with("bearer"));
         let label = match name.as_str() {
-            _ if rule.action == Action::Deny && *value != ValueMatch::Present(false) => continue,
+            _ if action == Action::Deny && *value != ValueMatch::Present(false) => continue,
             "authorization" if removes_token && is_bearer => {
                 "`forward_token: false` removes it first; use `claims`, or `required` of the issuer"
             }

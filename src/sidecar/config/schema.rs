@@ -23,12 +23,12 @@ mod tests {
         parse,
         sections::{
             admin, cors, ext_authz, health_check, http_edits, intentions, jwt, kubernetes, listeners,
-            load_balancer, mesh, mtls, process, resilience, retry, route_match, routes, services, store,
-            telemetry, traffic, upstream_tls,
+            load_balancer, mesh, mtls, process, resilience, retry, route_match, routes, rule_parts, services,
+            store, telemetry, traffic, upstream_tls,
         },
     };
 
-    fn all() -> [&'static Section; 66] {
+    fn all() -> [&'static Section; 67] {
         [
             &parse::ROOT,
             services::SERVICE.section,
@@ -89,7 +89,8 @@ mod tests {
             &upstream_tls::UPSTREAM_TLS,
             intentions::INTENTIONS.section,
             intentions::RULE.section,
-            &intentions::PERMISSION,
+            &rule_parts::PERMISSION,
+            rule_parts::EXCEPTIONS.section,
             jwt::JWT.section,
             ext_authz::EXT_AUTHZ.section,
             mesh::MESH.section,

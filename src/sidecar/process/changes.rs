@@ -289,8 +289,9 @@ fn differing_keys(path: &str, before: &Value, after: &Value, found: &mut Vec<Str
 fn sources_of_changed_rules(sections: [&Value; 2]) -> Vec<String> {
     let [before, after]: [BTreeSet<_>; 2] = sections.map(|section| {
         // Without its name, which may be its position.
-        let meaning =
-            |rule: &Value| ["action", "permissions", "role", "claims"].map(|key| rule[key].to_string());
+        let meaning = |rule: &Value| {
+            ["action", "permissions", "role", "claims", "ports", "except"].map(|key| rule[key].to_string())
+        };
         items(&section["rules"]).map(|rule| (rule["source"].as_str(), meaning(rule))).collect()
     });
     names(before.symmetric_difference(&after).filter_map(|(source, _)| *source))

@@ -111,13 +111,19 @@ async fn a_byte_stream_does_not_bypass_what_applies_to_requests() {
     let (services, app) = (Services::new(), App::with_body("secret").await);
     let rule = json!({ "source": "web", "action": "allow", "permissions": [{ "methods": ["GET"] }] });
     let only_get = json!({ "intentions": { "rules": [rule] } });
-    for overrides in [only_get, json!({ "service": { "protocol": "http1" } }), json!({})] {
+    for overrides in [only_get, json!({ "service": { "protocol": "http1" } })] {
         let instance = services.instance(&app.endpoint(), overrides).await;
         let web = services.caller(&[&instance], json!({})).await;
         let mut client = Client::connect(address(&web, "db").await).await;
         client.send("DELETE /admin HTTP/1.1\r\nhost: postgres\r\n\r\n").await;
         client.closed().await;
     }
+    let instance =
+        services.instance(&app.endpoint(), json!({ "service": { "max_request_size": "1B" } })).await;
+    let web = services.caller(&[&instance], json!({})).await;
+    let mut client = Client::connect(address(&web, "db").await).await;
+    client.send("DELETE /admin HTTP/1.1\r\nhost: postgres\r\ncontent-length: 2\r\n\r\nab").await;
+    assert_eq!(client.response().await.status, 413);
     assert!(app.requests().is_empty());
 }
 

@@ -186,6 +186,40 @@ impl Shop {
 }
 
 #[tokio::test]
+async fn ports_and_exceptions_are_explained_as_they_are_enforced() {
+    let (authority, app) = (Authority::new("mesh"), App::with_body("api").await);
+    let (folders, port) =
+        (["api", "web"].map(|service| CertDir::for_service(&authority, service)), app.address.port());
+    let own = json!({
+        "services": { "authz": { "endpoints": [app.endpoint()], "tls": { "mode": "disabled" } } },
+        "intentions": {
+            "rules": [
+                { "source": "web", "action": "allow", "ports": [port], "except": { "permissions": [{ "path": "/admin" }] } },
+                { "source": "web", "action": "deny", "ports": [1] },
+                { "source": "*", "action": "deny", "except": { "sources": ["web"] } },
+            ],
+            "ext_authz": { "service": "authz", "except": { "permissions": [{ "path": "/healthz" }] } },
+        },
+    });
+    let one = Sidecar::start(secured(with(api("one", &[], &app), own), &folders[0])).await;
+    let routes = json!({ "routes": [{ "service": "api" }] });
+    let web = Sidecar::start(secured(with(web(&[&gossip_address(&one).await]), routes), &folders[1])).await;
+    until_known(&one, &["web-1"]).await;
+    eventually("web reaches api", async || {
+        (really(&web, "GET http://api/healthz").await.status == 200).then_some(())
+    })
+    .await;
+    let allowed = compare(&one, &web, "GET http://api/healthz", 200).await;
+    assert!(
+        steps(&allowed, "rule", "text")[0].starts_with(&format!("api allows web at port {port} by")),
+        "{allowed:#}"
+    );
+    assert_eq!(steps(&allowed, "ext_authz", "text"), ["not asked, by `except`"]);
+    compare(&one, &web, "GET http://api/Admin/", 403).await;
+    assert_eq!(explain(&one, Some("web"), "GET http://api/cart").await["outcome"], "unknown");
+}
+
+#[tokio::test]
 async fn status_says_that_only_some_requests_of_a_caller_are_denied() {
     let Shop { one, web, .. } = &Shop::start().await;
     let text = eventually("the denial is reported", async || {

@@ -14,6 +14,9 @@ pub struct DryRunRequest {
     /// Target service; defaults to the service of this sidecar.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
+    /// The port that is called; defaults to that of the application.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
     /// Method of the request.
     #[serde(default = "default_method")]
     pub method: String,
@@ -95,7 +98,8 @@ pub struct DryRunDecision {
     pub action: String,
     /// The deciding rule, if the client may know its name.
     pub rule: Option<String>,
-    /// `rule`, `default_action`, `mtls` or `rules_unread`.
+    /// `rule`, `default_action`, `mtls` or `rules_unread`. At another port than the application's also `passthrough_off`, or
+    /// `open_port` if no rule applies there.
     #[serde(default)]
     pub reason: String,
     /// `enforce` or `audit`, if the rules were evaluated.

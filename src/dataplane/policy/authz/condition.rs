@@ -6,7 +6,8 @@ use std::borrow::Cow;
 use http::{HeaderMap, Method, header};
 
 use super::{
-    Action, ClaimMatch, Permission, Request, RuleParams, denied_claim, denied_header::DeniedHeader, normalise,
+    Action, ClaimMatch, Permission, Port, Request, RuleParams, denied_claim, denied_header::DeniedHeader,
+    normalise,
 };
 use crate::route::{
     self, Haystack, HeaderMatch, Needs, PathPattern, ValueMatch, host_without_port, lower_case,
@@ -23,6 +24,30 @@ pub(super) struct CompiledRule {
     /// `None` matches every request.
     permissions: Option<Vec<CompiledPermission>>,
     claims: Vec<ClaimMatch>,
+    /// Empty for all.
+    ports: Box<[u16]>,
+    excepted: ExceptedRequests,
+}
+
+/// The permissions of [`super::Exceptions`].
+#[derive(Debug)]
+pub(super) struct ExceptedRequests {
+    permissions: Box<[CompiledPermission]>,
+    /// They are compared as in a rule with this action.
+    action: Action,
+}
+
+impl ExceptedRequests {
+    pub(super) fn new(permissions: &[Permission], action: Action) -> Self {
+        Self {
+            permissions: permissions.iter().map(|one| CompiledPermission::new(one, action)).collect(),
+            action,
+        }
+    }
+
+    pub(super) fn include(&self, view: &View<'_>) -> bool {
+        self.permissions.iter().any(|one| one.matches(view, self.action))
+    }
 }
 
 #[derive(Debug)]
@@ -71,7 +96,24 @@ impl CompiledRule {
         let compile =
             |all: &[Permission]| all.iter().map(|one| CompiledPermission::new(one, rule.action)).collect();
         let permissions = rule.scope.permissions().map(compile);
-        Self { index, action: rule.action, permissions, claims: rule.claims.clone() }
+        let excepted = ExceptedRequests::new(&rule.except.permissions, rule.action.opposite());
+        let (claims, ports) = (rule.claims.clone(), rule.ports.as_slice().into());
+        Self { index, action: rule.action, permissions, claims, ports, excepted }
+    }
+
+    /// Whether the rule counts at `port`.
+    #[inline]
+    pub(super) fn applies_at(&self, port: Port) -> bool {
+        match port {
+            Port::Program(_) if self.action == Action::Allow && !self.claims.is_empty() => false,
+            Port::Program(_) if self.ports.is_empty() => {
+                self.action == Action::Deny || self.is_unconditional()
+            }
+            _ if self.ports.is_empty() => true,
+            Port::Application(number) | Port::Program(number) => self.ports.contains(&number),
+            Port::Socket => false,
+            Port::Undecided => self.action == Action::Allow,
+        }
     }
 
     /// Whether the rule matches a request. `None` stands for a connection whose bytes are forwarded unparsed: only the
@@ -84,21 +126,20 @@ impl CompiledRule {
         let permitted = |permissions: &Vec<CompiledPermission>| {
             permissions.iter().any(|one| one.matches(view, self.action))
         };
-        self.permissions.as_ref().is_none_or(permitted) && self.claims_match(view.request.claims)
+        self.permissions.as_ref().is_none_or(permitted)
+            && self.claims_match(view.request)
+            && !self.excepted.include(view)
     }
 
     /// Whether the rule matches a request of which only method and path are known; `None` if that depends on the rest.
     pub(super) fn matches_target(&self, view: &View<'_>) -> Option<bool> {
-        let Some(permissions) = &self.permissions else { return self.claims.is_empty().then_some(true) };
-        let mut matching = permissions.iter().filter(|one| one.matches_target(view, self.action)).peekable();
-        if matching.peek().is_none() {
-            return Some(false);
+        let own =
+            self.permissions.as_ref().map_or(Some(true), |all| any_matches_target(all, view, self.action));
+        match (own, any_matches_target(&self.excepted.permissions, view, self.excepted.action)) {
+            (Some(false), _) | (_, Some(true)) => Some(false),
+            (Some(true), Some(false)) => self.claims.is_empty().then_some(true),
+            (None, _) | (_, None) => None,
         }
-        let is_plain = |one: &CompiledPermission| match &one.headers {
-            HeaderConditions::Allowed(all) => all.is_empty(),
-            HeaderConditions::Denied(all) => all.is_empty(),
-        };
-        (self.claims.is_empty() && matching.any(is_plain)).then_some(true)
     }
 
     /// Whether the rule matches a request by a permission that lists its method.
@@ -106,7 +147,9 @@ impl CompiledRule {
         let names = |one: &CompiledPermission| {
             one.methods.contains(view.request.method) && one.matches(view, self.action)
         };
-        self.permissions.iter().flatten().any(names) && self.claims_match(view.request.claims)
+        self.permissions.iter().flatten().any(names)
+            && self.claims_match(view.request)
+            && !self.excepted.include(view)
     }
 
     /// What each way to match the rule needs.
@@ -115,25 +158,41 @@ impl CompiledRule {
         permissions.iter().flat_map(CompiledPermission::ways).collect()
     }
 
-    /// Whether the rule matches everything that its source sends.
+    /// Whether the rule matches everything that its callers send to its ports.
     pub(super) fn is_unconditional(&self) -> bool {
-        self.permissions.is_none() && self.claims.is_empty()
+        self.permissions.is_none() && self.claims.is_empty() && self.excepted.permissions.is_empty()
     }
 
     /// Whether the rule has a condition on the path.
     pub(super) fn reads_path(&self) -> bool {
-        self.permissions.iter().flatten().any(|permission| permission.path.raw.is_selective())
+        let mut all = self.permissions.iter().flatten().chain(&self.excepted.permissions);
+        all.any(|permission| permission.path.raw.is_selective())
     }
 
-    fn claims_match(&self, claims: Option<&Claims>) -> bool {
+    fn claims_match(&self, request: &Request<'_>) -> bool {
         let is_match = |claims: &Claims| {
             self.claims.iter().all(|one| match self.action {
                 Action::Allow => one.values.iter().any(|value| claims.has(&one.name, value)),
                 Action::Deny => denied_claim::matches(one, claims),
             })
         };
-        self.claims.is_empty() || claims.is_some_and(is_match)
+        // Nobody has looked at the token of a request for another program, so it may be one that is denied.
+        let is_unread = || self.action == Action::Deny && matches!(request.port, Port::Program(_));
+        self.claims.is_empty() || request.claims.map_or_else(is_unread, is_match)
     }
+}
+
+/// Whether one of `permissions` matches a request of which only method and path are known; `None` if its headers decide.
+fn any_matches_target(permissions: &[CompiledPermission], view: &View<'_>, action: Action) -> Option<bool> {
+    let mut matching = permissions.iter().filter(|one| one.matches_target(view, action)).peekable();
+    if matching.peek().is_none() {
+        return Some(false);
+    }
+    let is_plain = |one: &CompiledPermission| match &one.headers {
+        HeaderConditions::Allowed(all) => all.is_empty(),
+        HeaderConditions::Denied(all) => all.is_empty(),
+    };
+    matching.any(is_plain).then_some(true)
 }
 
 impl CompiledPermission {

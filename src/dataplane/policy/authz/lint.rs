@@ -67,7 +67,10 @@ fn record_first<K: Eq + Hash>(known: &mut FxHashMap<K, usize>, key: K, index: us
 }
 
 fn is_unconditional(rule: &RuleParams) -> bool {
-    matches!(rule.scope, Scope::Everything) && rule.claims.is_empty()
+    matches!(rule.scope, Scope::Everything)
+        && rule.claims.is_empty()
+        && rule.ports.is_empty()
+        && rule.except.is_empty()
 }
 
 /// Such a rule lets CORS preflights pass without a token, which a rule for all methods does not.
@@ -88,5 +91,5 @@ fn source_key(source: &RuleSource, trust_domain: &TrustDomain) -> RuleSource {
 
 /// Returns a text that is equal for equal conditions.
 fn conditions_key(rule: &RuleParams) -> String {
-    format!("{:?} {:?}", rule.scope.permissions(), rule.claims)
+    format!("{:?} {:?} {:?} {:?}", rule.scope.permissions(), rule.claims, rule.ports, rule.except)
 }

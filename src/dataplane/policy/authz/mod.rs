@@ -33,6 +33,17 @@ pub enum Action {
     Deny,
 }
 
+impl Action {
+    /// Returns the other action.
+    #[must_use]
+    pub fn opposite(self) -> Self {
+        match self {
+            Self::Allow => Self::Deny,
+            Self::Deny => Self::Allow,
+        }
+    }
+}
+
 /// Whether decisions are enforced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EnforcementMode {
@@ -78,6 +89,55 @@ pub struct RuleParams {
     pub scope: Scope,
     /// Conditions on the claims of the verified token; all must match.
     pub claims: Vec<ClaimMatch>,
+    /// The ports that the rule applies to; empty for all.
+    pub ports: Vec<u16>,
+    /// What the rule does not apply to.
+    pub except: Exceptions,
+}
+
+impl RuleParams {
+    /// Returns a rule for everything that `source` sends.
+    pub fn unlimited(name: Arc<str>, source: RuleSource, action: Action) -> Self {
+        let (claims, ports, except) = (Vec::new(), Vec::new(), Exceptions::default());
+        Self { name, source, action, scope: Scope::Everything, claims, ports, except }
+    }
+
+    /// Its permissions and those of its exceptions, each with the action that decides how it is compared.
+    pub fn all_permissions(&self) -> impl Iterator<Item = (&Permission, Action)> {
+        let own = self.scope.permissions().unwrap_or_default().iter().map(|one| (one, self.action));
+        own.chain(self.except.permissions.iter().map(|one| (one, self.action.opposite())))
+    }
+}
+
+/// The callers and the requests that a rule or a check leaves out. One match in either list is enough. They are compared like
+/// a rule with the opposite action: what escapes a denial must match strictly, and what loses a permission matches broadly.
+#[derive(Clone, Debug, Default)]
+pub struct Exceptions {
+    /// Callers.
+    pub sources: Vec<RuleSource>,
+    /// Requests.
+    pub permissions: Vec<Permission>,
+}
+
+impl Exceptions {
+    /// Whether nothing is left out.
+    pub fn is_empty(&self) -> bool {
+        self.sources.is_empty() && self.permissions.is_empty()
+    }
+}
+
+/// Where a call ends, on the machine of the sidecar.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Port {
+    /// At this port of the application.
+    Application(u16),
+    /// At this port of another program. Its paths are not those of the application, and no token is verified for it. So a rule
+    /// that allows only some requests counts here only if it names the port.
+    Program(u16),
+    /// At the Unix socket of the application, which no rule with ports is about.
+    Socket,
+    /// Not known yet: a rule with ports may allow the call, and need not deny it. Only for questions that a real check follows.
+    Undecided,
 }
 
 /// The callers that a rule applies to. Service names are those of this sidecar's trust domain.
@@ -95,6 +155,20 @@ pub enum RuleSource {
     Id(SpiffeId),
     /// Callers without an identity.
     Anonymous,
+}
+
+impl std::fmt::Display for RuleSource {
+    /// As it is written in a rule.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Service(name) => f.write_str(name),
+            Self::ServicePrefix(prefix) => write!(f, "{prefix}*"),
+            Self::InNamespace(pattern) => pattern.fmt(f),
+            Self::Any => f.write_str("*"),
+            Self::Id(id) => id.fmt(f),
+            Self::Anonymous => f.write_str("anonymous"),
+        }
+    }
 }
 
 /// The requests that a rule applies to.
@@ -145,6 +219,8 @@ pub struct ClaimMatch {
 pub struct Request<'a> {
     /// Verified identity of the caller; `None` if it has none.
     pub source: Option<&'a SpiffeId>,
+    /// Where it goes.
+    pub port: Port,
     /// Method.
     pub method: &'a Method,
     /// Path without the query, exactly as forwarded.

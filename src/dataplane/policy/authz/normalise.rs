@@ -4,10 +4,11 @@
 
 use std::{borrow::Cow, cell::OnceCell};
 
-/// Whether two lower-case field names are equal for a server that treats `_` as `-`, as CGI does.
+/// Whether two lower-case field names are equal for a server that makes variables of them, as CGI does. PHP then writes `_` for
+/// `-` and `.`, and lighttpd for everything but letters and digits.
 #[inline]
 pub fn is_header_alias(one: &str, other: &str) -> bool {
-    let dash = |byte: u8| if byte == b'_' { b'-' } else { byte };
+    let dash = |byte: u8| if byte.is_ascii_alphanumeric() { byte } else { b'-' };
     one.len() == other.len() && one.bytes().map(dash).eq(other.bytes().map(dash))
 }
 

@@ -1,15 +1,15 @@
 //! The compiled rules. Identities and prefixes are in hash maps, so that a lookup costs the same with ten callers and
 //! with ten thousand. The rules of one source are a shortlist.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use http::{HeaderMap, HeaderValue, Method};
 use rustc_hash::FxHashMap;
 use xxhash_rust::xxh64::xxh64;
 
 use super::{
-    Action, Decision, EnforcementMode, Intentions, Reason, Request, RuleSource,
-    condition::{CompiledRule, View},
+    Action, Decision, EnforcementMode, Exceptions, Intentions, Port, Reason, Request, RuleSource,
+    condition::{CompiledRule, ExceptedRequests, View},
     normalise::PathVariants,
 };
 use crate::route::{Shortlist, key_lengths};
@@ -33,6 +33,12 @@ pub struct Policy {
     names: Vec<Arc<str>>,
     deny: BySource<CompiledRule>,
     allow: BySource<CompiledRule>,
+    /// The callers that rules leave out, by the index of the rule. With the action by which they are compared.
+    excepted_sources: FxHashMap<usize, (Action, BySource<()>)>,
+    /// The ports that rules name, in ascending order.
+    ports: Vec<u16>,
+    /// What external authorization is not asked about.
+    exempt: Option<Box<(BySource<()>, ExceptedRequests)>>,
 }
 
 impl Policy {
@@ -52,14 +58,20 @@ impl Policy {
             named.chain(patterns).chain([any, anonymous]).for_each(|list| list.finish(CompiledRule::ways));
             table
         };
+        let excepting = rules.iter().enumerate().filter(|(_, rule)| !rule.except.sources.is_empty());
+        let excepted_sources = excepting
+            .map(|(index, rule)| (index, (rule.action.opposite(), BySource::of(&rule.except, trust_domain))));
+        let ports: BTreeSet<u16> = rules.iter().flat_map(|rule| &rule.ports).copied().collect();
         Self {
+            excepted_sources: excepted_sources.collect(),
+            ports: ports.into_iter().collect(),
+            exempt: None,
             trust_domain: trust_domain.clone(),
             mode,
             default_action,
             is_configured: matches!(intentions, Intentions::Configured(_)),
             denies_by_header: rules.iter().any(|rule| {
-                let permissions = rule.scope.permissions().unwrap_or_default();
-                rule.action == Action::Deny && permissions.iter().any(|one| !one.headers.is_empty())
+                rule.all_permissions().any(|(one, action)| action == Action::Deny && !one.headers.is_empty())
             }),
             fingerprint: xxh64(format!("{intentions:?} {trust_domain}").as_bytes(), 0),
             names: rules.iter().map(|rule| Arc::clone(&rule.name)).collect(),
@@ -68,11 +80,29 @@ impl Policy {
         }
     }
 
+    /// Adds what external authorization is not asked about. Call it before [`Policy::confined_to`].
+    #[must_use]
+    pub fn exempting(mut self, except: &Exceptions) -> Self {
+        if !except.is_empty() {
+            let requests = ExceptedRequests::new(&except.permissions, Action::Allow);
+            self.exempt = Some(Box::new((BySource::of(except, &self.trust_domain), requests)));
+            self.fingerprint = xxh64(format!("{except:?}").as_bytes(), self.fingerprint);
+        }
+        self
+    }
+
     /// For a mesh with pods: in a rule that allows, a pattern without a namespace matches only callers in `namespace`, that
     /// of this sidecar, and those outside the cluster. Anybody with a namespace can choose a name that has a prefix.
     #[must_use]
     pub fn confined_to(mut self, namespace: Option<&str>) -> Self {
-        self.allow.reach = Reach::Within(namespace.map(Box::from));
+        let reach = || Reach::Within(namespace.map(Box::from));
+        self.allow.reach = reach();
+        // An exception from a denial allows, too.
+        let excepted = self.excepted_sources.values_mut().filter(|(action, _)| *action == Action::Allow);
+        for sources in excepted.map(|(_, sources)| sources).chain(self.exempt.as_mut().map(|all| &mut all.0))
+        {
+            sources.reach = reach();
+        }
         self.fingerprint = xxh64(format!("{namespace:?}").as_bytes(), self.fingerprint);
         self
     }
@@ -111,7 +141,37 @@ impl Policy {
     /// Like [`Policy::decide`]. Rules that deny also see the fields that the client has `sent`, of which the sidecar
     /// removes or replaces some; rules that allow only see what the application gets.
     pub fn decide_as_sent(&self, request: &Request<'_>, sent: Option<&HeaderMap>) -> Decision {
-        self.evaluate(request.source, Some(&View { request, sent, path: PathVariants::new(request.path) }))
+        let view = View { request, sent, path: PathVariants::new(request.path) };
+        self.evaluate(request.source, request.port, Some(&view))
+    }
+
+    /// Whether external authorization is not asked about anything that `source` sends.
+    pub fn is_exempt_source(&self, source: Option<&SpiffeId>) -> bool {
+        self.exempt
+            .as_ref()
+            .is_some_and(|exempt| exempt.0.includes(source, &self.trust_domain, Action::Allow))
+    }
+
+    /// Whether external authorization is not asked about `request`.
+    pub fn is_exempt(&self, request: &Request<'_>) -> bool {
+        self.exempt.as_ref().is_some_and(|exempt| {
+            self.is_exempt_source(request.source)
+                || exempt.1.include(&View { request, sent: None, path: PathVariants::new(request.path) })
+        })
+    }
+
+    /// The ports that rules name, in ascending order.
+    pub fn ports(&self) -> &[u16] {
+        &self.ports
+    }
+
+    /// Whether the rule with this index names `source` among its exceptions.
+    #[inline]
+    pub fn excepts(&self, rule: usize, source: Option<&SpiffeId>) -> bool {
+        let includes = |(action, sources): &(Action, BySource<()>)| {
+            sources.includes(source, &self.trust_domain, *action)
+        };
+        !self.excepted_sources.is_empty() && self.excepted_sources.get(&rule).is_some_and(includes)
     }
 
     /// Whether a rule that denies has a condition on a header.
@@ -128,49 +188,67 @@ impl Policy {
 
     /// Checks a connection whose bytes are forwarded unparsed. Conditions cannot be evaluated: an allow rule that has
     /// some never matches, a deny rule always does.
-    pub fn decide_connection(&self, source: Option<&SpiffeId>) -> Decision {
-        self.evaluate(source, None)
+    pub fn decide_connection(&self, source: Option<&SpiffeId>, port: Port) -> Decision {
+        self.evaluate(source, port, None)
     }
 
     /// Whether some request of `source` may be allowed: no rule denies all of them, and a rule or the default action
     /// allows some.
-    pub fn may_allow_requests(&self, source: Option<&SpiffeId>) -> bool {
-        let domain = &self.trust_domain;
-        self.deny.find(source, domain, Action::Deny, CompiledRule::is_unconditional).is_none()
-            && (self.allow.find(source, domain, Action::Allow, |_| true).is_some()
+    pub fn may_allow_requests(&self, source: Option<&SpiffeId>, port: Port) -> bool {
+        !self.has_rule(Action::Deny, source, port, CompiledRule::is_unconditional)
+            && (self.has_rule(Action::Allow, source, port, |_| true)
                 || self.default_for(source) == Action::Allow)
     }
 
     /// Checks a request of which only method and path are known; `None` if its headers or claims decide.
-    pub fn decide_target(&self, source: Option<&SpiffeId>, method: &Method, path: &str) -> Option<Action> {
+    pub fn decide_target(
+        &self,
+        source: Option<&SpiffeId>,
+        port: Port,
+        method: &Method,
+        path: &str,
+    ) -> Option<Action> {
         let host = &HeaderValue::from_static("");
-        let request = &Request { source, method, path, headers: None, host, upgrade: None, claims: None };
+        let request =
+            &Request { source, port, method, path, headers: None, host, upgrade: None, claims: None };
         let view = View { request, sent: None, path: PathVariants::new(path) };
-        let has = |table: &BySource<CompiledRule>, action, result| {
-            table
-                .find(source, &self.trust_domain, action, |rule| rule.matches_target(&view) == result)
-                .is_some()
-        };
-        if has(&self.deny, Action::Deny, Some(true)) {
+        let has =
+            |action, result| self.has_rule(action, source, port, |rule| rule.matches_target(&view) == result);
+        if has(Action::Deny, Some(true)) {
             Some(Action::Deny)
-        } else if has(&self.allow, Action::Allow, Some(true)) || self.default_for(source) == Action::Allow {
-            (!has(&self.deny, Action::Deny, None)).then_some(Action::Allow)
+        } else if has(Action::Allow, Some(true)) || self.default_for(source) == Action::Allow {
+            (!has(Action::Deny, None)).then_some(Action::Allow)
         } else {
-            (!has(&self.allow, Action::Allow, None)).then_some(Action::Deny)
+            (!has(Action::Allow, None)).then_some(Action::Deny)
         }
     }
 
     /// Whether an allow rule matches the request and lists its method, which a rule for all methods does not.
     pub fn allows_method_by_name(&self, request: &Request<'_>) -> bool {
         let view = View { request, sent: None, path: PathVariants::new(request.path) };
-        self.allow
-            .find(request.source, &self.trust_domain, Action::Allow, |rule| rule.names_method(&view))
-            .is_some()
+        self.has_rule(Action::Allow, request.source, request.port, |rule| rule.names_method(&view))
     }
 
-    fn evaluate(&self, source: Option<&SpiffeId>, view: Option<&View<'_>>) -> Decision {
+    /// Whether a rule with `action` is about `source` at `port`, and meets `condition`.
+    fn has_rule(
+        &self,
+        action: Action,
+        source: Option<&SpiffeId>,
+        port: Port,
+        condition: impl Fn(&CompiledRule) -> bool,
+    ) -> bool {
+        let table = if action == Action::Deny { &self.deny } else { &self.allow };
+        let counts = |rule: &CompiledRule| {
+            rule.applies_at(port) && condition(rule) && !self.excepts(rule.index, source)
+        };
+        table.find(source, &self.trust_domain, action, counts).is_some()
+    }
+
+    fn evaluate(&self, source: Option<&SpiffeId>, port: Port, view: Option<&View<'_>>) -> Decision {
         for (action, table) in [(Action::Deny, &self.deny), (Action::Allow, &self.allow)] {
-            let predicate = |condition: &CompiledRule| condition.matches(view);
+            let predicate = |rule: &CompiledRule| {
+                rule.applies_at(port) && rule.matches(view) && !self.excepts(rule.index, source)
+            };
             let found = table
                 .search(source, &self.trust_domain, action, |list| list.find(|| view?.haystack(), predicate));
             if let Some(rule) = found {
@@ -221,6 +299,17 @@ impl Reach {
                 !is_of_cluster(name) || (own.is_some() && namespace_of(name) == own.as_deref())
             }
         }
+    }
+}
+
+impl BySource<()> {
+    fn of(except: &Exceptions, trust_domain: &TrustDomain) -> Self {
+        Self::new(except.sources.iter().map(|source| (source, ())), trust_domain)
+    }
+
+    /// Whether a rule with `action` and one of these sources would be about `source`.
+    fn includes(&self, source: Option<&SpiffeId>, trust_domain: &TrustDomain, action: Action) -> bool {
+        self.find(source, trust_domain, action, |()| true).is_some()
     }
 }
 

@@ -1,5 +1,7 @@
 //! Tables of decisions, and random rules compared with a simple reference implementation.
 
+mod limits;
+
 use http::{HeaderName, HeaderValue};
 use proptest::{prelude::*, sample::select};
 
@@ -26,14 +28,10 @@ fn source(text: &str) -> RuleSource {
 }
 
 fn rule(of: &str, action: Action, scope: Scope) -> RuleParams {
-    RuleParams {
-        name: format!("{of}-{action:?}").into(),
-        source: source(of),
-        action,
-        scope,
-        claims: Vec::new(),
-    }
+    RuleParams { scope, ..RuleParams::unlimited(format!("{of}-{action:?}").into(), source(of), action) }
 }
+
+const PORT: Port = Port::Application(8080);
 
 fn allow(of: &str) -> RuleParams {
     rule(of, Action::Allow, Scope::Everything)
@@ -81,6 +79,7 @@ fn decide(policy: &Policy, caller: &str, asked: &TestRequest<'_>) -> Decision {
     let TestRequest { method, path, headers, claims } = asked;
     let none = HeaderValue::from_static("");
     policy.decide(&Request {
+        port: PORT,
         source: source.as_ref(),
         method,
         path,
@@ -364,7 +363,8 @@ fn all_claims_must_have_one_of_their_values() {
 #[test]
 fn an_opaque_connection_matches_request_conditions_only_in_deny_rules() {
     let web = Some(id("web"));
-    let unread = |rules: Vec<RuleParams>| with(Action::Deny, rules).decide_connection(web.as_ref()).action;
+    let unread =
+        |rules: Vec<RuleParams>| with(Action::Deny, rules).decide_connection(web.as_ref(), PORT).action;
     assert_eq!(unread(vec![allow("web")]), Action::Allow);
     assert_eq!(unread(vec![rule("web", Action::Allow, under("/"))]), Action::Deny);
     let mut bearing = allow("web");
@@ -575,6 +575,7 @@ proptest! {
         let caller = (caller != "anonymous").then(|| id(caller));
         let input = TestRequest { method, ..get(path) };
         let request = Request {
+ port: PORT,
             source: caller.as_ref(),
             method: &input.method,
             path,
@@ -584,7 +585,7 @@ proptest! {
             claims: None,
         };
         prop_assert_eq!(policy.decide(&request), naive(&rules, default, caller.as_ref(), Some(&input)));
-        prop_assert_eq!(policy.decide_connection(caller.as_ref()), naive(&rules, default, caller.as_ref(), None));
+        prop_assert_eq!(policy.decide_connection(caller.as_ref(), PORT), naive(&rules, default, caller.as_ref(), None));
     }
 
     #[test]
@@ -617,7 +618,7 @@ fn requests_may_be_allowed_unless_the_source_alone_decides_against_them() {
         (Action::Allow, vec![some(Action::Allow), deny("*")], false),
     ] {
         let policy = with(default_action, rules.clone());
-        assert_eq!(policy.may_allow_requests(Some(&id("web"))), expected, "{rules:?}");
+        assert_eq!(policy.may_allow_requests(Some(&id("web")), PORT), expected, "{rules:?}");
     }
 }
 
@@ -702,6 +703,7 @@ proptest! {
             let sent = HeaderMap::from_iter([(name.parse().unwrap(), value.parse().unwrap())]);
             let headers = if is_removed { HeaderMap::new() } else { sent.clone() };
             let request = Request {
+ port: PORT,
                 source: None,
                 method: &Method::GET,
                 path: "/",
@@ -742,6 +744,6 @@ fn method_and_path_decide_unless_a_matching_rule_reads_more() {
         (Method::GET, "/staff", None),
         (Method::POST, "/other", Some(Action::Deny)),
     ] {
-        assert_eq!(policy.decide_target(Some(&id("web")), &method, path), expected, "{method} {path}");
+        assert_eq!(policy.decide_target(Some(&id("web")), PORT, &method, path), expected, "{method} {path}");
     }
 }

@@ -11,7 +11,7 @@ use http::{Method, request::Parts};
 use rustc_hash::FxHashMap;
 
 use super::{caller_samples::CallerSamples, log_throttle::DenialLog};
-use outrigger_policy::authz::{self, Action, Decision, EnforcementMode, Policy};
+use outrigger_policy::authz::{self, Action, Decision, EnforcementMode, Policy, Port};
 use outrigger_rt::clock;
 use outrigger_snapshot::{StartupGate, recent_callers::RecentCallers, sampling::Sampler};
 use outrigger_telemetry::metrics::{AuthzAction, AuthzMetrics, AuthzReason, Registry};
@@ -70,16 +70,16 @@ impl AuthzState {
     }
 
     /// Whether a caller may open a connection that is forwarded as bytes.
-    pub(crate) fn may_connect(&self, policy: &Policy, caller: Option<&SpiffeId>) -> bool {
+    pub(crate) fn may_connect(&self, policy: &Policy, caller: Option<&SpiffeId>, port: Port) -> bool {
         if self.is_awaiting_rules(policy) {
             return false;
         }
-        self.samples.count_connection(caller, clock::now());
+        self.samples.count_connection(caller, port, clock::now());
         if policy.allows_all() {
             return true;
         }
         let metrics = self.metrics_for(caller, policy);
-        let decision = policy.decide_connection(caller);
+        let decision = policy.decide_connection(caller, port);
         self.enforce(policy, decision, &metrics, caller.is_some(), AccessSubject::Connection)
     }
 

@@ -1,6 +1,6 @@
 //! The address from which the application sees a caller come, with `listeners.preserve_source`.
 
-use std::{cell::RefCell, sync::Arc};
+use std::{cell::RefCell, net::IpAddr, sync::Arc};
 
 use tokio::net::TcpStream;
 
@@ -9,7 +9,10 @@ use outrigger_snapshot::{Cluster, OnBehalfOf, listeners::ListenersParams};
 
 /// The addresses of one inbound connection.
 pub(crate) struct CallerAddress {
-    pub(crate) addresses: OnBehalfOf,
+    /// The address that it comes from.
+    pub(crate) address: IpAddr,
+    /// The address of this machine that it has called.
+    pub(crate) called: IpAddr,
     /// The local application of the last request, and the same for this caller.
     application: RefCell<Option<(Arc<Cluster>, Arc<Cluster>)>>,
 }
@@ -20,15 +23,19 @@ impl CallerAddress {
     pub(crate) fn of(limits: &ListenersParams, client: &TcpStream) -> Option<Self> {
         let socket = limits.preserve_source.then_some(client)?;
         let called = net::original_destination(socket).or_else(|| net::local_address(socket).ok())?.ip();
-        let addresses = OnBehalfOf::Caller { address: socket.peer_addr().ok()?.ip().to_canonical(), called };
-        Some(Self { addresses, application: RefCell::default() })
+        Some(Self {
+            address: socket.peer_addr().ok()?.ip().to_canonical(),
+            called,
+            application: RefCell::default(),
+        })
     }
 
     /// Returns the local `application` with connections from this address.
     pub(crate) fn application(&self, application: &Arc<Cluster>) -> Arc<Cluster> {
         let mut known = self.application.borrow_mut();
         known.take_if(|(shared, _)| !Arc::ptr_eq(shared, application));
-        let own = || (Arc::clone(application), Arc::new(application.for_caller(self.addresses)));
+        let caller = OnBehalfOf::Caller { address: self.address, called: self.called };
+        let own = || (Arc::clone(application), Arc::new(application.for_caller(caller)));
         Arc::clone(&known.get_or_insert_with(own).1)
     }
 }

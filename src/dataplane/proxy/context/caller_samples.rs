@@ -5,6 +5,7 @@ use std::{cell::RefCell, rc::Rc, sync::Arc};
 use http::Method;
 use rustc_hash::FxHashMap;
 
+use outrigger_policy::authz::Port;
 use outrigger_snapshot::{recent_callers::RecentCallers, sampling::Sampler};
 use outrigger_types::{Mono, SpiffeId};
 
@@ -35,7 +36,7 @@ impl CallerSamples {
     pub(crate) fn take(
         &self,
         sampler: &Sampler,
-        caller: Option<&SpiffeId>,
+        caller: (Option<&SpiffeId>, Port),
         target: Option<(&Method, &str)>,
         now: Mono,
     ) {
@@ -43,10 +44,10 @@ impl CallerSamples {
     }
 
     /// Counts a connection that is forwarded as bytes.
-    pub(crate) fn count_connection(&self, caller: Option<&SpiffeId>, now: Mono) {
+    pub(crate) fn count_connection(&self, caller: Option<&SpiffeId>, port: Port, now: Mono) {
         let sampler = self.sampler(caller);
         if sampler.is_due(now) {
-            self.take(&sampler, caller, None, now);
+            self.take(&sampler, (caller, port), None, now);
         }
     }
 }

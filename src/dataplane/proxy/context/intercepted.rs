@@ -67,6 +67,22 @@ impl Intercepted {
         }
     }
 
+    /// For an inbound connection to another program than the application. All of its requests take `route`.
+    pub(crate) fn to_program(
+        destination: SocketAddr,
+        client: SocketAddr,
+        route: (Arc<Route>, Arc<EndpointLive>),
+    ) -> Self {
+        let mut intercepted = Self::new(destination, client, CalledPort::Other);
+        intercepted.route = route.into();
+        intercepted
+    }
+
+    /// The route to the original destination, once there is one.
+    pub(crate) fn own_route(&self) -> Option<&Arc<Route>> {
+        self.route.get().map(|(route, _)| route)
+    }
+
     /// With `preserve_source`, lets the destination see the address that the local client has bound its socket to.
     pub(crate) fn choose_source(&mut self, limits: &ListenersParams) {
         let own = self.client.ip();

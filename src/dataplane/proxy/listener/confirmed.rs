@@ -15,19 +15,20 @@ use crate::{
     },
 };
 use outrigger_identity::{Alpn, TlsRefusal};
+use outrigger_net::Stream;
 use outrigger_policy::authz::EnforcementMode;
 use outrigger_rt::clock;
 use outrigger_snapshot::{AcceptedPorts, Protocol};
 use outrigger_types::Direction;
 
-/// Serves a client that has negotiated [`Alpn::Stream`] or [`Alpn::Check`], until it closes. `called` is as in
-/// [`InboundArrival`].
+/// Serves a client that has negotiated [`Alpn::Stream`] or [`Alpn::Check`], until it closes. `called` and the result are as
+/// with [`serve_inbound`].
 pub(super) async fn serve(
     worker: &Rc<Worker>,
     client: Identified,
     origin: Origin,
     called: Option<SocketAddr>,
-) {
+) -> Option<(Stream, Vec<u8>)> {
     let Identified { mut stream, caller, alpn, .. } = client;
     let forwarded = ForwardedConnection { peer: origin.source, accepted_ports: AcceptedPorts::Nothing };
     let protocol = worker.snapshot.peek().inbound.cluster.params.protocol;
@@ -43,11 +44,11 @@ pub(super) async fn serve(
         ForwardResult::HttpOnly
     } else {
         let arrival = InboundArrival { origin, called, is_silent: false, forwarded: Some(forwarded) };
-        serve_inbound(worker, stream, caller, arrival).await;
-        return;
+        return serve_inbound(worker, stream, caller, arrival).await;
     };
     // If that fails, the caller is gone.
     let _ = forwarded.reply(&mut stream, result).await;
+    None
 }
 
 /// Connects to the application, and closes the connection. A caller that the rules keep away from the application only
@@ -58,7 +59,7 @@ async fn check_application(worker: &Worker, caller: Option<&Caller>) -> ForwardR
     let is_allowed = !worker.authz.is_awaiting_rules(rules)
         && (rules.allows_all()
             || rules.mode() == EnforcementMode::Audit
-            || rules.may_allow_requests(caller.map(|caller| &caller.id)));
+            || rules.may_allow_requests(caller.map(|caller| &caller.id), snapshot.inbound.port_for(None)));
     let endpoint = cluster.endpoints.first().filter(|_| is_allowed && !snapshot.inbound.has_all_ports);
     let Some(endpoint) = endpoint else { return ForwardResult::Accepted };
     let (service, now) = (service_id(caller), clock::now());

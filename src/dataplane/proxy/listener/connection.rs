@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     context::{
-        Downstream, Origin, Worker,
+        Carriage, Downstream, Origin, Worker,
         authz_state::CallerState,
         caller_address::CallerAddress,
         intercepted::{Intercepted, ServerFirstDestinations},
@@ -86,11 +86,11 @@ pub(crate) async fn serve(
     let (socket_peer, peer) = (peer, origin.source);
     let mut is_opaque = is_opaque(side, &worker.snapshot.peek());
     let (mut intercepted, last_pods) = (None, LastPods::default());
-    let mut detects_protocol = limits.detects_protocol(side);
+    let mut is_redirected = false;
     if limits.transparent {
         // Boxed, so that the future of every connection does not include its size.
         let action = Box::pin(intercept::admit(&worker, &limits, &stream, socket_peer, side)).await;
-        detects_protocol |= matches!(action, InterceptAction::Detect(_));
+        is_redirected = matches!(action, InterceptAction::Detect(_));
         if matches!(action, InterceptAction::Raw(_)) {
             record_caller(&worker, side, socket_peer, None);
         }
@@ -115,46 +115,104 @@ pub(crate) async fn serve(
         return serve_http(worker, limits, side, peer, client, (intercepted, last_pods), round).await;
     }
     record_caller(&worker, side, socket_peer, Some(&client));
+    if is_redirected && client.caller.is_none() {
+        client.carriage = Carriage::AsSent;
+    }
+    let detects_protocol = is_redirected || limits.detects_protocol(side);
     if let (Some(Alpn::Tunnel), Some(caller)) = (client.alpn, &client.caller) {
         // Boxed, as above.
-        let http_stream = Box::pin(forwarded::accept(&worker, &limits, client.stream, peer, caller)).await;
-        let Some((http_stream, called)) = http_stream else { return };
-        (client.stream, client.alpn, intercepted) = (http_stream, Some(Alpn::Http1), called);
+        let accepted = Box::pin(forwarded::accept(&worker, &limits, client.stream, peer, caller)).await;
+        let Some(accepted) = accepted else { return };
+        (client, intercepted) = (Identified { has_tls_before, ..accepted.0 }, accepted.1);
+    } else if is_opaque
+        || detects_protocol
+        || !matches!(client.alpn, Some(Alpn::Http1 | Alpn::Http2 | Alpn::Blocks) | None)
+    {
+        let expected = match (is_opaque, detects_protocol) {
+            (true, _) => Expected::Bytes,
+            (false, true) => Expected::Either,
+            (false, false) => Expected::Http,
+        };
+        // Boxed, so that the future of every HTTP connection does not include its size.
+        let left = boxed(|| serve_unless_http(&worker, &limits, client, (origin, called), expected)).await;
+        let Some(left) = left else { return };
+        client = left;
     }
+    serve_http(worker, limits, side, peer, client, (intercepted, last_pods), round).await;
+}
+
+/// What the application takes at the port of a connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Expected {
+    Http,
+    Bytes,
+    Either,
+}
+
+/// Serves an inbound connection until it closes, or returns it if it carries HTTP. `called` is as in [`InboundArrival`].
+async fn serve_unless_http(
+    worker: &Rc<Worker>,
+    limits: &ListenersParams,
+    mut client: Identified,
+    (origin, called): (Origin, Option<SocketAddr>),
+    expected: Expected,
+) -> Option<Identified> {
     let mut is_silent = false;
     match (client.alpn, &client.stream) {
         (Some(Alpn::Stream | Alpn::Check), _) => {
-            return Box::pin(confirmed::serve(&worker, client, origin, called)).await;
+            let caller = client.caller.clone();
+            let (stream, received) = Box::pin(confirmed::serve(worker, client, origin, called)).await?;
+            return Some(Identified {
+                caller,
+                carriage: Carriage::AsSent,
+                received,
+                ..Identified::anonymous(stream)
+            });
         }
-        (Some(Alpn::Queue), _) => return Box::pin(queue::serve(&worker, client, peer)).await,
-        (Some(Alpn::Bytes), _) if is_opaque || detects_protocol => is_opaque = true,
-        (Some(Alpn::Bytes), _) => {
+        (Some(Alpn::Queue), _) => {
+            Box::pin(queue::serve(worker, client, origin.source)).await;
+            return None;
+        }
+        (Some(Alpn::Bytes), _) if expected == Expected::Http => {
             // An HTTP application must not be reachable without the checks for HTTP requests.
-            if let Some(security) = &worker.mesh_tls {
-                security.refuse(TlsRefusal::Alpn, Duration::ZERO, peer, &NO_BYTES);
-            }
-            return;
+            worker.mesh_tls.as_ref()?.refuse(TlsRefusal::Alpn, Duration::ZERO, origin.source, &NO_BYTES);
+            return None;
         }
-        (None, Stream::Tcp(plain)) if !is_opaque && detects_protocol => {
+        (Some(Alpn::Bytes), _) => {}
+        // No application can read a block.
+        (Some(Alpn::Blocks), _) if expected == Expected::Bytes => {
+            return Some(Identified { carriage: Carriage::ToBytes, ..client });
+        }
+        (None, Stream::Tcp(plain)) if expected == Expected::Either => {
             let detected = match client.is_silent {
                 true => DetectedProtocol::Silent,
-                false => Box::pin(detect(&worker, &limits, plain, origin)).await,
+                false => Box::pin(detect(worker, limits, plain, origin)).await,
             };
             is_silent = detected == DetectedProtocol::Silent;
-            is_opaque = detected != DetectedProtocol::Http;
+            if detected == DetectedProtocol::Http
+                && !(client.carriage == Carriage::AsSent && is_connect(plain).await)
+            {
+                return Some(client);
+            }
         }
-        (Some(Alpn::Http1 | Alpn::Http2 | Alpn::Blocks | Alpn::Tunnel) | None, _) => {}
+        (Some(Alpn::Http1 | Alpn::Http2 | Alpn::Blocks | Alpn::Tunnel) | None, _)
+            if expected == Expected::Bytes => {}
+        (Some(Alpn::Http1 | Alpn::Http2 | Alpn::Blocks | Alpn::Tunnel) | None, _) => return Some(client),
     }
-    if is_opaque {
-        let called = intercepted.as_ref().map(|intercepted| intercepted.destination);
-        let arrival = InboundArrival { origin, called, is_silent, forwarded: None };
-        // Boxed, so that the future of every HTTP connection does not include its size.
-        match Box::pin(serve_inbound(&worker, client.stream, client.caller.clone(), arrival)).await {
-            Some(http_stream) => client.stream = http_stream,
-            None => return,
-        }
+    let arrival = InboundArrival { origin, called, is_silent, forwarded: None };
+    (client.stream, client.received) =
+        Box::pin(serve_inbound(worker, client.stream, client.caller.clone(), arrival)).await?;
+    if client.alpn.is_some() {
+        client.carriage = Carriage::AsSent;
     }
-    serve_http(worker, limits, side, peer, client, (intercepted, last_pods), round).await;
+    Some(client)
+}
+
+/// Whether the request that `client` has begun to send asks for a tunnel, which only the application can open. Does not wait.
+async fn is_connect(client: &TcpStream) -> bool {
+    let mut start = [0; 8];
+    let peeked = tokio::time::timeout(Duration::ZERO, client.peek(&mut start)).await;
+    peeked.is_ok() && &start == b"CONNECT "
 }
 
 /// Finds out what a client sends to the application. Does not wait for it if the application is known to speak first.
@@ -269,7 +327,7 @@ fn serve_http(
     (intercepted, last_pods): (Option<Intercepted>, LastPods),
     round: u32,
 ) -> impl Future<Output = ()> {
-    let Identified { stream, caller, only_probes, has_tls_before, .. } = client;
+    let Identified { stream, caller, only_probes, has_tls_before, carriage, received, .. } = client;
     // Without TCP_NODELAY the last small segment of a response waits for the client's delayed ACK.
     if let Some(Err(error)) = stream.tcp().map(|stream| stream.set_nodelay(true)) {
         tracing::debug!(%error, "client connection closed before the first request");
@@ -289,7 +347,10 @@ fn serve_http(
     let probed = socket
         .filter(|_| only_probes)
         .and_then(|socket| tls::redirected_from(socket).or_else(|| socket.local_addr().ok()));
-    let io = GuardedIo::on_socket(stream.batched(), Rc::clone(&state), Rc::new((&*limits).into()));
+    let mut io = GuardedIo::on_socket(stream.batched(), Rc::clone(&state), Rc::new((&*limits).into()));
+    if !received.is_empty() {
+        io.restart(Rc::clone(&state), received);
+    }
     let downstream = Rc::new(Downstream {
         worker,
         side,
@@ -299,6 +360,7 @@ fn serve_http(
         source,
         only_probes,
         probed_port: probed.map_or(0, |called| called.port()),
+        carriage,
         decisions: CallerState::default(),
         state,
         limits,
@@ -366,6 +428,7 @@ fn inside_tunnel(outer: &Downstream, round: u32) -> Rc<Downstream> {
         source: outer.source.clone(),
         only_probes: false,
         probed_port: 0,
+        carriage: Carriage::Listener,
         decisions: CallerState::default(),
         state: watched_state(&outer.worker, &outer.limits, outer.side, None, round),
         limits: Arc::clone(&outer.limits),

@@ -6,11 +6,11 @@ use std::{net::SocketAddr, rc::Rc, sync::LazyLock};
 use super::{
     intercept::is_application,
     tcp::{self, InboundArrival},
-    tls::redirected_from,
+    tls::{Identified, redirected_from},
 };
 use crate::{
     context::{
-        Origin, Worker,
+        Carriage, Origin, Worker,
         intercepted::{CalledPort, Intercepted},
         security::Caller,
     },
@@ -24,7 +24,7 @@ use crate::{
     },
 };
 use outrigger_net::{self as net, SockDiag, Stream, proxy_protocol::Addresses};
-use outrigger_policy::authz::{Action, EnforcementMode};
+use outrigger_policy::authz::{Action, EnforcementMode, Port};
 use outrigger_snapshot::{AcceptedPorts, MeshSnapshot, Onward, Protocol, listeners::ListenersParams};
 use outrigger_telemetry::metrics::PassthroughResult;
 use outrigger_types::{Direction, EndpointAddress};
@@ -42,15 +42,15 @@ enum Owner {
     NotOurs(ForwardResult),
 }
 
-/// Receives a forwarded connection from `caller`. Returns it if it carries HTTP requests for the application, with
-/// the called port if that has all of them. All others are served here until they close.
+/// Receives a forwarded connection from `caller`. Returns it if it carries HTTP requests, with the called port unless
+/// that is the only one of the application. All others are served here until they close.
 pub(super) async fn accept(
     worker: &Rc<Worker>,
     limits: &ListenersParams,
     mut stream: Stream,
     peer: SocketAddr,
     caller: &Rc<Caller>,
-) -> Option<(Stream, Option<Intercepted>)> {
+) -> Option<(Identified, Option<Intercepted>)> {
     let asked = until_connect(worker, limits, &mut stream, peer, caller);
     let (mut addresses, is_http) = tokio::time::timeout(limits.header_timeout, asked).await.ok()??;
     if net::canonical(addresses.source) == Onward::THIS_MACHINE {
@@ -58,34 +58,44 @@ pub(super) async fn accept(
     }
     let (snapshot, destination) = (worker.snapshot.load(), net::canonical(addresses.destination));
     let forwarded = ForwardedConnection { peer, accepted_ports: accepted_ports(limits, &snapshot) };
+    let client = |stream, carriage, received| Identified {
+        caller: Some(Rc::clone(caller)),
+        carriage,
+        received,
+        ..Identified::anonymous(stream)
+    };
     let result = match (owner(worker, limits, &snapshot, destination), &snapshot.passthrough) {
         (Owner::Application, _) => {
             let protocol = snapshot.inbound.cluster.params.protocol;
             let called = snapshot.inbound.has_all_ports.then_some(destination);
+            let intercepted = called.map(|at| Intercepted::new(at, peer, CalledPort::Other));
             if is_http && protocol != Protocol::Tcp {
                 forwarded.reply(&mut stream, ForwardResult::Accepted).await.ok()?;
-                return Some((stream, called.map(|at| Intercepted::new(at, peer, CalledPort::Other))));
+                return Some((client(stream, Carriage::Listener, Vec::new()), intercepted));
             }
             if !matches!(protocol, Protocol::Http1 | Protocol::Http2) {
                 drop(snapshot);
                 let origin = Origin { source: addresses.source, destination: Some(addresses.destination) };
                 let arrival = InboundArrival { origin, called, is_silent: false, forwarded: Some(forwarded) };
-                tcp::serve_inbound(worker, stream, Some(Rc::clone(caller)), arrival).await;
-                return None;
+                let (stream, received) =
+                    tcp::serve_inbound(worker, stream, Some(Rc::clone(caller)), arrival).await?;
+                return Some((client(stream, Carriage::AsSent, received), intercepted));
             }
             ForwardResult::HttpOnly
         }
         // A member must not be worse off than a stranger.
         (Owner::Program, _)
-            if limits.mtls.open_ports.contains(&destination.port()) && !may_connect(&snapshot, caller) =>
+            if limits.mtls.open_ports.contains(&destination.port())
+                && !may_connect(&snapshot, caller, Port::Program(destination.port())) =>
         {
             ForwardResult::Bypass
         }
         (Owner::Program, Some(passthrough)) => {
             let plan = PassthroughPlan::inbound(destination, addresses.source, &passthrough.inbound.metrics);
             drop(snapshot);
-            passthrough::serve_forwarded(worker, limits, stream, plan, caller, forwarded).await;
-            return None;
+            let (stream, called, received) =
+                passthrough::serve_forwarded(worker, limits, stream, plan, caller, forwarded).await?;
+            return Some((client(stream, Carriage::ToProgram, received), Some(called)));
         }
         (Owner::NotOurs(ForwardResult::Denied), Some(passthrough)) => {
             passthrough.inbound.metrics.record_result(PassthroughResult::Forbidden);
@@ -147,9 +157,10 @@ fn check(
     caller: &Caller,
 ) -> ForwardResult {
     let (application, id) = (&snapshot.inbound, Some(&caller.id));
-    let may_connect = may_connect(snapshot, caller);
+    let port = application.port_at(destination.port());
+    let may_call = may_connect(snapshot, caller, port) || application.allows_only_http(id, port);
     let server = match owner(worker, limits, snapshot, destination) {
-        Owner::Application if may_connect || application.allows_only_http(id) => {
+        Owner::Application if may_call => {
             match application.cluster.endpoints.first().map(|endpoint| &endpoint.address) {
                 _ if application.has_all_ports => Some(destination),
                 Some(&EndpointAddress::Tcp(at)) if at.ip().is_loopback() || net::is_local_ip(at.ip()) => {
@@ -158,7 +169,7 @@ fn check(
                 Some(_) | None => None,
             }
         }
-        Owner::Program if may_connect => Some(destination),
+        Owner::Program if may_call => Some(destination),
         Owner::Application | Owner::Program | Owner::NotOurs(ForwardResult::Denied) => None,
         Owner::NotOurs(result) => return result,
     };
@@ -175,10 +186,10 @@ fn check(
     }
 }
 
-fn may_connect(snapshot: &MeshSnapshot, caller: &Caller) -> bool {
+fn may_connect(snapshot: &MeshSnapshot, caller: &Caller, port: Port) -> bool {
     let rules = &snapshot.inbound.authz;
     rules.mode() != EnforcementMode::Enforce
-        || rules.decide_connection(Some(&caller.id)).action != Action::Deny
+        || rules.decide_connection(Some(&caller.id), port).action != Action::Deny
 }
 
 fn owner(

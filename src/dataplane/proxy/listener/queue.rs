@@ -116,13 +116,15 @@ impl Link<'_> {
     /// Whether the rules may allow the caller what it offers, or anything at all, and the application can serve it.
     fn may_serve(&self, application: &InboundApp, offer: Option<Offer>) -> bool {
         let (rules, caller) = (&application.authz, Some(&self.caller.id));
-        let may_connect =
-            || application.allows_raw_tcp() && rules.decide_connection(caller).action != Action::Deny;
+        let port = application.port_for(None);
+        let may_connect = || {
+            application.allows_raw_tcp(caller) && rules.decide_connection(caller, port).action != Action::Deny
+        };
         let is_allowed = match offer {
             _ if rules.allows_all() || rules.mode() == EnforcementMode::Audit => true,
             Some(Offer { is_stream: true, .. }) => may_connect(),
-            Some(_) => rules.may_allow_requests(caller),
-            None => may_connect() || rules.may_allow_requests(caller),
+            Some(_) => rules.may_allow_requests(caller, port),
+            None => may_connect() || rules.may_allow_requests(caller, port),
         };
         is_allowed
             && !self.worker.authz.is_awaiting_rules(rules)

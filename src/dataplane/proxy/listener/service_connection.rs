@@ -198,14 +198,15 @@ impl ServiceConnection {
             started,
             early_data: b"",
             idle_timeout: limits.tcp_idle_timeout,
-            http_detector: None,
+            forbidden: None,
+            called_port: None,
             abort: None,
             is_silent: self.is_silent,
             forwarded: None,
         };
         match session::serve(worker, arrival, Stream::Tcp(client), Some(Arc::clone(&cluster)), metrics).await
         {
-            Some(Stream::Tcp(client)) => Some(client),
+            Some((Stream::Tcp(client), _)) => Some(client),
             _ => None,
         }
     }

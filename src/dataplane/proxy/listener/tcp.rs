@@ -12,9 +12,10 @@ use crate::{
         Origin, Worker, caller_address::CallerAddress, security::Caller, sweeper::ConnectionPermission,
     },
     stream::tcp::{
-        DetectedProtocol, HttpDetector,
+        DetectedProtocol,
         client_hello::HelloReader,
         detect,
+        screen::Forbidden,
         session::{self, Arrival},
     },
     upstream::sidecar_tunnel::{ForwardResult, ForwardedConnection},
@@ -95,7 +96,8 @@ impl TcpListener {
             started,
             early_data: &early_data,
             idle_timeout: self.params.idle_timeout,
-            http_detector: None,
+            forbidden: None,
+            called_port: None,
         };
         if let Err(result) = sni {
             return session::refuse(&worker, arrival, &self.unrouted, result);
@@ -162,22 +164,24 @@ pub(crate) fn is_opaque(side: Direction, snapshot: &MeshSnapshot) -> bool {
     side == Direction::Inbound && snapshot.inbound.cluster.params.protocol == Protocol::Tcp
 }
 
-/// Serves one accepted connection of `caller`, if it was verified, until it closes. Returns the connection if the
-/// client was silent and then sent HTTP.
+/// Serves one accepted connection of `caller`, if it was verified, until it closes. Returns the connection, and what was read
+/// from it, if the client has sent HTTP.
 pub(crate) async fn serve_inbound(
     worker: &Rc<Worker>,
     mut stream: Stream,
     caller: Option<Rc<Caller>>,
     arrival: InboundArrival,
-) -> Option<Stream> {
+) -> Option<(Stream, Vec<u8>)> {
     let InboundArrival { origin, called, mut is_silent, forwarded } = arrival;
     let caller_id = caller.as_deref().map(|caller| &caller.id);
     let is_opaque_port = called.is_some_and(|called| worker.snapshot.peek().is_opaque_port(called));
-    let is_http_only = !is_opaque_port && worker.snapshot.peek().inbound.allows_only_http(caller_id);
+    let called_port = called.map(|called| called.port());
+    let port = worker.snapshot.peek().inbound.port_for(called_port);
+    let is_http_only = !is_opaque_port && worker.snapshot.peek().inbound.allows_only_http(caller_id, port);
     // Silence is no reason to refuse a client that may send requests: it may have opened the connection for later.
     if let (true, Stream::Tcp(silent)) = (is_silent && is_http_only, &stream) {
         if wait_for_protocol(worker, silent).await? == DetectedProtocol::Http {
-            return Some(stream);
+            return Some((stream, Vec::new()));
         }
         is_silent = false;
     }
@@ -204,9 +208,13 @@ pub(crate) async fn serve_inbound(
         started: clock::now(),
         early_data: b"",
         idle_timeout: worker.limits.peek().tcp_idle_timeout,
-        http_detector: may_be_http.then(HttpDetector::new),
+        called_port,
+        forbidden: match may_be_http {
+            true => Some(Forbidden::Requests),
+            false => worker.mesh_tls.as_ref().map(|_| Forbidden::IdentitiesInText),
+        },
     };
-    if !application.allows_raw_tcp() || !worker.authz.may_connect(&application.authz, caller_id) {
+    if !application.allows_raw_tcp(caller_id) || !session::may_connect(worker, &arrival) {
         if let Some(forwarded) = forwarded {
             // After `HttpOnly` the caller's sidecar waits for the request of a silent client.
             let refusal = if is_http_only { ForwardResult::HttpOnly } else { ForwardResult::Denied };

@@ -8,7 +8,7 @@ use tokio::{net::TcpStream, time::timeout};
 use super::reject;
 use crate::{
     context::{
-        Worker,
+        Carriage, Worker,
         intercepted::ServerFirstDestinations,
         security::{Caller, Edge, MeshTlsAcceptor},
     },
@@ -41,11 +41,24 @@ pub(super) struct Identified {
     pub(super) has_tls_before: bool,
     /// Whether the client has sent nothing for the time of protocol detection.
     pub(super) is_silent: bool,
+    /// How its requests come, if it has any.
+    pub(super) carriage: Carriage,
+    /// What was read from it to find that out.
+    pub(super) received: Vec<u8>,
 }
 
 impl Identified {
     pub(super) fn anonymous(stream: Stream) -> Self {
-        Self { stream, caller: None, alpn: None, only_probes: false, has_tls_before: false, is_silent: false }
+        Self {
+            stream,
+            caller: None,
+            alpn: None,
+            only_probes: false,
+            has_tls_before: false,
+            is_silent: false,
+            carriage: Carriage::Listener,
+            received: Vec::new(),
+        }
     }
 }
 

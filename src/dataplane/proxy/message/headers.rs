@@ -14,7 +14,7 @@ use hyper::ext::ReasonPhrase;
 use super::{
     error::Refused,
     framing,
-    hints::{CARRIED, FORWARDED_CLIENT_CERT, Hints, QUEUE},
+    hints::{CARRIED, FORWARDED_CLIENT_CERT, Hints, QUEUE, SOURCE},
     host,
     http1::OwnField,
     path,
@@ -49,6 +49,39 @@ pub(crate) struct RequestInfo {
     pub(crate) requested_fault: Fault,
     /// Priority class from the caller.
     pub(crate) priority: Priority,
+    /// Whether it has the name of a caller, so that the client may be a reverse proxy that passes on what its sidecar gave it.
+    pub(crate) names_caller: bool,
+    /// The scheme of its target, if the application is to get that in the absolute form, as a forward proxy needs it.
+    pub(crate) absolute_form: Option<AbsoluteForm>,
+}
+
+/// The schemes that the framing guard accepts in a target.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum AbsoluteForm {
+    Http,
+    Https,
+}
+
+impl AbsoluteForm {
+    /// The form of a head that is not cleaned yet.
+    pub(crate) fn of(head: &request::Parts) -> Option<Self> {
+        let scheme = head.uri.scheme().filter(|_| head.version != Version::HTTP_2)?;
+        Some(if *scheme == Scheme::HTTPS { Self::Https } else { Self::Http })
+    }
+
+    /// Gives this form back to the target of a cleaned head. `*` has none.
+    #[cold]
+    pub(crate) fn restore(self, head: &mut request::Parts, authority: &HeaderValue) {
+        let mut parts = head.uri.clone().into_parts();
+        parts.authority = Authority::try_from(authority.as_bytes()).ok().filter(|_| head.uri.path() != "*");
+        parts.scheme = Some(match self {
+            Self::Http => Scheme::HTTP,
+            Self::Https => Scheme::HTTPS,
+        });
+        if let Ok(uri) = Uri::from_parts(parts) {
+            head.uri = uri;
+        }
+    }
 }
 
 /// Fields that need processing, found in one pass over the names. Most requests have none, and one pass is cheaper than
@@ -103,7 +136,10 @@ fn find_special_fields(headers: &HeaderMap) -> SpecialFields {
             "expect" => found.expect = true,
             "x-outrigger-carried" => found.carried = true,
             "x-outrigger-queue" => found.condition = true,
-            other if matches!(other.as_bytes(), [b'x', b'-' | b'_', ..]) && is_reserved(other) => {
+            other
+                if matches!(other.as_bytes(), [b'x', next, ..] if !next.is_ascii_alphanumeric())
+                    && is_reserved(other) =>
+            {
                 found.reserved.push(name.clone());
             }
             _ => {}
@@ -112,7 +148,7 @@ fn find_special_fields(headers: &HeaderMap) -> SpecialFields {
     found
 }
 
-/// Whether only sidecars may set a field of this name, or one that a reader may confuse with it (`_` for `-`).
+/// Whether only sidecars may set a field of this name, or one that a reader may confuse with it (`_` or `.` for `-`).
 fn is_reserved(name: &str) -> bool {
     let start = name.get(..RESERVED_PREFIX.len());
     start.is_some_and(|start| is_header_alias(start, RESERVED_PREFIX))
@@ -154,6 +190,7 @@ pub(crate) fn clean_request(
     if found.condition {
         hints.condition = parts.headers.remove(&QUEUE).map(|value| Condition::decode(value.as_bytes()));
     }
+    let names_caller = found.reserved.contains(&SOURCE);
     // Identities and sidecar headers are removed, whoever sent them; only the priority is forwarded.
     for name in found.reserved.into_iter().chain(found.carried.then_some(CARRIED)) {
         if name == PRIORITY {
@@ -181,6 +218,8 @@ pub(crate) fn clean_request(
         hints,
         requested_fault,
         priority,
+        names_caller,
+        absolute_form: None,
     })
 }
 

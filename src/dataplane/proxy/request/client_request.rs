@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use http::request::Parts;
 
 use crate::{
-    context::{Downstream, intercepted::Intercepted, last_pods::LastPods, resolved::ResolvedHosts},
+    context::{Carriage, Downstream, intercepted::Intercepted, last_pods::LastPods, resolved::ResolvedHosts},
     message::{client_body::ClientBody, headers::RequestInfo},
     request::record::RequestRecord,
 };
@@ -29,6 +29,7 @@ pub(crate) struct Client<'a> {
     pub(super) id: Option<&'a SpiffeId>,
     pub(super) is_https: bool,
     pub(super) only_probes: bool,
+    pub(super) carriage: Carriage,
     pub(super) limits: &'a ListenersParams,
     pub(super) intercepted: Option<&'a Intercepted>,
     pub(super) resolved: &'a ResolvedHosts,
@@ -44,6 +45,7 @@ impl Downstream {
             id: self.caller_id(),
             is_https: self.is_https(),
             only_probes: self.only_probes,
+            carriage: self.carriage,
             limits: &self.limits,
             intercepted: self.intercepted.as_ref(),
             resolved: &self.resolved,

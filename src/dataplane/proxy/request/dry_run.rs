@@ -17,10 +17,13 @@ use super::{
     record,
     route::by_name::{self, Named},
 };
-use crate::{context::resolved::ResolvedHosts, message::headers::RequestInfo};
+use crate::{
+    context::{Carriage, resolved::ResolvedHosts},
+    message::headers::RequestInfo,
+};
 use outrigger_identity::jwt::Refusal;
 use outrigger_policy::{
-    authz::Decision,
+    authz::{Decision, Port},
     balance::{Candidate as _, HashOn, hash_key},
     cors::is_preflight,
     fault::Fault,
@@ -137,19 +140,29 @@ impl<'a> DryRun<'a> {
             .collect()
     }
 
-    /// Checks an inbound request. Returns whether it has a valid token, and the decision of the rules.
-    pub fn authorize(&mut self) -> (Result<bool, Refusal>, Decision) {
+    /// Checks an inbound request. Returns whether it has a valid token, and the decision of the rules at `port`.
+    pub fn authorize(&mut self, port: Port) -> (Result<bool, Refusal>, Decision) {
         let inbound = &self.snapshot.inbound;
-        let is_exempt = jwt::is_allowed_preflight(self.snapshot, self.caller, &self.head, &self.info);
+        let is_exempt = jwt::is_allowed_preflight(self.snapshot, (self.caller, port), &self.head, &self.info);
         let token = inbound.jwt.as_ref().map_or(Ok(None), |verifier| {
             jwt::exchange_token(verifier, &mut self.head.headers, |token| {
                 if is_exempt { Ok(None) } else { verifier.dry_run(token?, clock::wall()) }
             })
         });
         let claims = token.as_ref().ok().and_then(Option::as_ref).map(|token| &*token.claims);
-        let request = authorize::rule_view(self.caller, &self.head, &self.info, claims);
+        let request = authorize::rule_view((self.caller, port), &self.head, &self.info, claims);
         let decision = inbound.authz.decide_as_sent(&request, Some(&self.sent));
         (token.map(|token| token.is_some()), decision)
+    }
+
+    /// Whether external authorization is not asked about it.
+    pub fn is_exempt(&self, port: Port) -> bool {
+        self.snapshot.inbound.authz.is_exempt(&authorize::rule_view(
+            (self.caller, port),
+            &self.head,
+            &self.info,
+            None,
+        ))
     }
 
     /// Whether it needs no certificate.
@@ -296,6 +309,7 @@ fn application<'a>(limits: &'a ListenersParams, resolved: &'a ResolvedHosts) -> 
         id: None,
         is_https: false,
         only_probes: false,
+        carriage: Carriage::Listener,
         limits,
         intercepted: None,
         resolved,

@@ -3,15 +3,19 @@
 //! bytes.
 
 mod first_bytes;
+mod forwarded;
 mod hosts;
 
-use std::{io, net::SocketAddr, pin::pin, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::Cell, io, net::SocketAddr, pin::pin, rc::Rc, sync::Arc, time::Duration};
 
-use tokio::{net::TcpStream, sync::Notify};
+use tokio::net::TcpStream;
 
-pub(crate) use self::first_bytes::{FirstBytes, sniff};
 use self::hosts::{Admission, Speaker};
-use super::tcp::{FirstSender, Flow, RelayError, first_sender, relay};
+pub(crate) use self::{
+    first_bytes::{FirstBytes, sniff},
+    forwarded::serve_forwarded,
+};
+use super::tcp::{FirstSender, Flow, HttpFilter, RelayError, first_sender, relay, screen::Screen};
 use super::{observed, routed_service};
 use crate::{
     context::{
@@ -20,19 +24,19 @@ use crate::{
         intercepted::{CalledPort, Intercepted},
         last_pods::{self, LastPods},
         security::Caller,
-        sweeper::ConnectionPermission,
     },
     message::{error, lifeline::Tethered},
     upstream::{
         gauge::GaugeGuard,
         prepared::{self, Key},
-        sidecar_tunnel::{self, ForwardError, ForwardOutcome, ForwardResult, ForwardedConnection},
+        program,
+        sidecar_tunnel::{self, ForwardError, ForwardOutcome, ForwardResult},
     },
 };
 use outrigger_journal::{Ending, Ends};
-use outrigger_net::{self as net, DialError, Stream};
+use outrigger_net::{DialError, Stream};
 use outrigger_rt::{Phase, clock};
-use outrigger_snapshot::{OnBehalfOf, Onward, Passthrough, Sidecar, listeners::ListenersParams};
+use outrigger_snapshot::{Onward, Passthrough, Sidecar, listeners::ListenersParams};
 use outrigger_telemetry::{
     access_log::TcpRecord,
     metrics::{PassthroughMetrics, PassthroughResult, TcpResult},
@@ -282,7 +286,7 @@ pub(crate) async fn run(
                     () = denied => {}
                 }
             };
-            relay_until(limits, (Stream::Tcp(client), upstream), &mut record, abort).await;
+            relay_until(limits, (Stream::Tcp(client), upstream), None, &mut record, abort).await;
         }
         Err(NotRelayed::Http) => {
             record.result = None;
@@ -438,51 +442,11 @@ async fn wait_for_first_bytes(
     Ok(upstream)
 }
 
-/// Forwards a connection of `caller` to a port of this machine if the rules allow it, and sends the result to the
-/// caller's sidecar.
-pub(crate) async fn serve_forwarded(
-    worker: &Rc<Worker>,
-    limits: &ListenersParams,
-    mut client: Stream,
-    plan: PassthroughPlan,
-    caller: &Rc<Caller>,
-    forwarded: ForwardedConnection,
-) {
-    let generation = worker.policy_changes.generation.get();
-    let mut record = Record::new(worker, &plan, Some(caller));
-    let is_allowed = || worker.authz.may_connect(&worker.snapshot.load().inbound.authz, Some(&caller.id));
-    if !is_allowed() {
-        record.result = Some(TcpResult::Denied);
-        plan.metrics.record_result(PassthroughResult::Forbidden);
-        let _ = forwarded.reply(&mut client, ForwardResult::Denied).await;
-        return;
-    }
-    let address = client.tcp().and_then(|socket| CallerAddress::of(limits, socket));
-    let (upstream, result) = match dial(worker, &plan, record.address, address).await {
-        Ok(upstream) => (Some(upstream), ForwardResult::Accepted),
-        Err(error) => {
-            let error = error.into_dial();
-            record.on_connect_error(&error);
-            let is_timeout = matches!(error, DialError::TimedOut(_));
-            (None, if is_timeout { ForwardResult::TimedOut } else { ForwardResult::Refused })
-        }
-    };
-    let replied = forwarded.reply(&mut client, result).await;
-    let Some(upstream) = upstream.filter(|_| replied.is_ok()) else { return };
-    record.on_connected();
-    record.show();
-    let abort = Rc::<Notify>::default();
-    worker
-        .sweeper
-        .watch_opaque(&abort, ConnectionPermission::new(Some(Rc::clone(caller)), forwarded.peer.ip()));
-    let forbidden = worker.policy_changes.wait_until_denied(generation, is_allowed, &abort);
-    relay_until(limits, (client, upstream), &mut record, forbidden).await;
-}
-
 /// Copies until the connection closes, the drain deadline is reached, or `abort` is notified.
 async fn relay_until(
     limits: &ListenersParams,
     (client, upstream): (Stream, Stream),
+    screen: Option<Screen>,
     record: &mut Record<'_>,
     abort: impl Future<Output = ()>,
 ) {
@@ -492,8 +456,9 @@ async fn relay_until(
     let clock = &record.worker.clock;
     let _stream = record.worker.clients.enter_stream(record.ends().direction);
     let flows = (&mut record.up, &mut record.down);
+    let mut filtered = HttpFilter { stream: &mut client, screen, was_http: false, is_used: &Cell::default() };
     let copied = tokio::select! {
-        copied = relay(&mut client, &mut upstream, flows, limits.tcp_idle_timeout, clock) => Some(copied),
+        copied = relay(&mut filtered, &mut upstream, flows, limits.tcp_idle_timeout, clock) => Some(copied),
         () = drain.reached(Phase::Stopped) => None,
         () = abort => {
             record.result = Some(TcpResult::Denied);
@@ -503,6 +468,7 @@ async fn relay_until(
     match &copied {
         Some(Ok(())) => record.result = Some(TcpResult::Closed),
         Some(Err(RelayError::Idle)) => record.result = Some(TcpResult::Idle),
+        Some(Err(RelayError::Client(_))) if filtered.was_http => record.result = Some(TcpResult::Http),
         Some(Err(RelayError::Client(_))) => record.result = Some(TcpResult::DownstreamReset),
         Some(Err(RelayError::Endpoint(_))) => record.result = Some(TcpResult::UpstreamReset),
         None => {}
@@ -546,7 +512,8 @@ async fn dial(
 ) -> Result<Stream, ForwardError> {
     let Intercepted { client, source, .. } = plan.intercepted;
     if plan.side == Direction::Inbound {
-        return Ok(dial_local(destination, caller).await?);
+        let addresses = caller.map(|caller| (caller.address, caller.called));
+        return Ok(program::dial(destination, addresses, CONNECT_TIMEOUT).await?);
     }
     if !plan.sidecars.is_empty() {
         let reached =
@@ -557,24 +524,6 @@ async fn dial(
         }
     }
     Ok(prepared::take_or_dial((client, source), destination, CONNECT_TIMEOUT).await?)
-}
-
-/// Connects to a port of this machine that is not the application's.
-async fn dial_local(destination: SocketAddr, caller: Option<CallerAddress>) -> Result<Stream, DialError> {
-    let Some(OnBehalfOf::Caller { address, called }) = caller.map(|caller| caller.addresses) else {
-        return net::dial_own_address(destination, None, CONNECT_TIMEOUT).await;
-    };
-    let arrival = net::Arrival::of(address, called.to_canonical());
-    let (server, ttl) = (EndpointAddress::Tcp(destination), arrival.map(|arrival| arrival.ttl));
-    let dialing = net::dial_as_caller(&server, address, destination.ip(), ttl, CONNECT_TIMEOUT);
-    let dialed = match Box::pin(dialing).await {
-        Some(dialed) => dialed,
-        None => net::dial_own_address(destination, ttl, CONNECT_TIMEOUT).await,
-    };
-    if let Some(arrival) = arrival {
-        arrival.record(!matches!(dialed, Err(DialError::TimedOut(_))));
-    }
-    dialed
 }
 
 /// Result of waiting for the first data; `None` if there is none within the idle timeout, or before clients are asked

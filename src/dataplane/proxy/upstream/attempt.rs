@@ -297,8 +297,10 @@ enum HttpVersion {
 #[inline]
 fn choose_version(pool: &EndpointPool, cluster: &Cluster, outgoing: &UpstreamRequest) -> HttpVersion {
     match cluster.params.protocol {
-        // Validation rejects routes from HTTP to services that do not use HTTP.
-        Protocol::Http1 | Protocol::Tcp => HttpVersion::Http1,
+        Protocol::Http1 => HttpVersion::Http1,
+        // Only the local application. It gets the version of the client, as it would in a byte stream.
+        Protocol::Tcp if outgoing.from_http2 && outgoing.upgrade.is_none() => HttpVersion::Http2,
+        Protocol::Tcp => HttpVersion::Http1,
         _ if extended_connect::is_possible(outgoing) => HttpVersion::WebSocket,
         // Other upgrades exist only in HTTP/1.1.
         _ if outgoing.upgrade.is_some() => HttpVersion::Http1,

@@ -10,4 +10,5 @@ pub(super) mod http2_client;
 pub(super) mod link;
 pub(super) mod pool;
 pub(super) mod prepared;
+pub(crate) mod program;
 pub(super) mod search;

@@ -13,7 +13,7 @@ use super::shared_rules::SharedRules;
 use crate::OWNERSHIP_RULES;
 use outrigger_config::{Config, Record, RecordKind, Succession};
 use outrigger_membership::Member;
-use outrigger_policy::authz::{EnforcementMode, Policy};
+use outrigger_policy::authz::{EnforcementMode, Policy, Port};
 use outrigger_process::{
     calls::MemberCalls,
     queries::{Question, reply},
@@ -172,10 +172,10 @@ impl KnownCallers {
     fn admitted(&self, state: &ProcessState, mut services: Names) -> Names {
         let bundle = state.running().bundle;
         let policy = self.policy(&bundle, state.tenants.has_namespaces());
-        if policy.mode() == EnforcementMode::Enforce && !policy.may_allow_requests(None) {
+        if policy.mode() == EnforcementMode::Enforce && !policy.may_allow_requests(None, Port::Undecided) {
             let domain = &bundle.directory.trust_domain;
             services.retain(|service| {
-                domain.service(service).is_ok_and(|id| policy.may_allow_requests(Some(&id)))
+                domain.service(service).is_ok_and(|id| policy.may_allow_requests(Some(&id), Port::Undecided))
             });
         }
         services

@@ -17,6 +17,8 @@ pub(super) struct SharedRules {
 struct Rule {
     /// A name or a pattern.
     source: String,
+    /// The same, for the callers that it leaves out.
+    excepted: Vec<String>,
     denies: bool,
     /// Whether its destination is one service.
     is_specific: bool,
@@ -62,12 +64,15 @@ impl SharedRules {
                 record.only().is_none() || is_specific
             };
             let source = record.field("source").filter(|_| is_certain)?;
-            let source = source.strip_prefix(&identity).unwrap_or(&source).to_owned();
+            let name = |source: &str| source.strip_prefix(&identity).unwrap_or(source).to_owned();
+            let (source, rule) = (name(&source), record.to_json().unwrap_or_default());
+            let excepted = rule["except"]["sources"].as_array().into_iter().flatten();
+            let excepted = excepted.filter_map(|one| one.as_str().map(name)).collect();
             let is_confined = has_namespaces
                 && !denies
                 && source.ends_with('*')
                 && NamespacePattern::parse(&source).is_none();
-            Some(Rule { source, denies, is_specific, reach: is_confined.then(namespaces) })
+            Some(Rule { source, excepted, denies, is_specific, reach: is_confined.then(namespaces) })
         };
         let rules = records.into_iter().filter(|record| record.kind == RecordKind::Intention);
         Self { rules: rules.filter_map(read).collect(), is_open: false }
@@ -84,7 +89,10 @@ impl SharedRules {
             let is_in_reach =
                 rule.reach.as_ref().zip(namespace_of(caller)).is_none_or(|(reach, own)| reach.contains(own));
             // Every member can call without its certificate.
-            (is_in_reach && matches(&rule.source, caller)) || (!rule.denies && rule.source == "anonymous")
+            (is_in_reach
+                && matches(&rule.source, caller)
+                && !rule.excepted.iter().any(|one| matches(one, caller)))
+                || (!rule.denies && rule.source == "anonymous")
         };
         self.rules.iter().filter(applies).map(|rule| !rule.denies).min()
     }

@@ -13,10 +13,10 @@ pub(super) struct NewSettings<'r> {
     succession: Succession,
 }
 
-/// Why a sidecar would ignore an entry.
+/// Why a sidecar cannot read an entry.
 pub(super) struct Unreadable {
     reason: String,
-    /// Whether the entry is the policy of its own service.
+    /// Whether the entry is the policy of its own service, or a rule about its callers.
     is_instance: bool,
 }
 
@@ -35,15 +35,26 @@ impl<'r> NewSettings<'r> {
         if facts.knows_release_0_6() {
             return None;
         }
-        let is_own = |record: &Record| record.kind == RecordKind::Policy && record.name == *service;
+        let is_own = |record: &Record| {
+            record.kind == RecordKind::Intention
+                || (record.kind == RecordKind::Policy && record.name == *service)
+        };
         let applying = self
             .entries
             .iter()
             .filter(|(record, _)| record.may_apply_to(&self.succession, service, node, tags));
-        let (record, setting) = applying.min_by_key(|(record, _)| !is_own(record))?;
+        // The one that does the most harm.
+        let (record, setting) = applying.min_by_key(|(record, _)| (!record.denies(), !is_own(record)))?;
+        let key = record.key();
+        let effect = match (record.denied_if_invalid(), record.kind) {
+            (Some(callers), _) => format!("deny everything to {callers}, at every port, because of `{key}`"),
+            (None, RecordKind::Intention) => {
+                format!("ignore `{key}`, and so deny what only this rule allows")
+            }
+            (None, _) => format!("ignore all of `{key}`"),
+        };
         let reason = format!(
-            "it runs a release before 0.6, which does not know `{setting}` and would ignore all of `{}`; upgrade it first",
-            record.key()
+            "it runs a release before 0.6, which does not know `{setting}` and would {effect}; upgrade it first"
         );
         Some(Unreadable { reason, is_instance: is_own(record) })
     }
@@ -94,6 +105,30 @@ mod tests {
         ] {
             let found = vote("concurrency: { limit: 4 }", &facts(service, "eu"), own);
             assert_eq!(found.as_deref(), Some(expected), "{service} {own:?}");
+        }
+    }
+
+    #[test]
+    fn the_objection_to_a_rule_says_what_would_be_denied() {
+        let reason = |text: &'static str, service| {
+            let records = [Record::from_key("intentions/a", text.into()).unwrap()];
+            let unreadable =
+                NewSettings::of(&records, &[records[0].key()].into()).unreadable_for(&facts(service, "eu"));
+            unreadable.map(|one| one.reason).unwrap_or_default()
+        };
+        for (text, expected) in [
+            ("{ source: web, destination: pdf, action: deny, ports: [1] }", "would deny everything to `web`"),
+            (
+                "{ source: '*', destination: pdf, action: deny, except: { sources: [a] } }",
+                "everything to every caller",
+            ),
+            (
+                "{ source: web, destination: pdf, action: allow, ports: [1] }",
+                "deny what only this rule allows",
+            ),
+        ] {
+            assert!(reason(text, "pdf").contains(expected), "{text}");
+            assert_eq!(reason(text, "web"), "");
         }
     }
 

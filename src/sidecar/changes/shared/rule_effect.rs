@@ -44,8 +44,8 @@ pub(super) fn replay(
 fn decide(policy: &Policy, caller: Option<&SpiffeId>, call: &SampledCall) -> Option<Action> {
     match &call.target {
         _ if policy.mode() == EnforcementMode::Audit => Some(Action::Allow),
-        Some((method, path)) => policy.decide_target(caller, method, path),
-        None => Some(policy.decide_connection(caller).action),
+        Some((method, path)) => policy.decide_target(caller, call.port, method, path),
+        None => Some(policy.decide_connection(caller, call.port).action),
     }
 }
 
@@ -69,4 +69,41 @@ pub(super) fn total<'a>(
         }
     }
     AccessEffect { items: sums.into_values().collect(), missing }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::Method;
+
+    use super::*;
+    use outrigger_policy::authz::{Intentions, IntentionsParams, Port, RuleParams, RuleSource};
+    use outrigger_snapshot::recent_callers::RecentCallers;
+    use outrigger_types::{Mono, TrustDomain};
+
+    #[test]
+    fn a_rule_with_ports_and_exceptions_shifts_only_the_calls_that_it_is_about() {
+        let (domain, recent) = (TrustDomain::default(), RecentCallers::default());
+        for caller in ["web", "prometheus"].map(|name| domain.service(name).unwrap()) {
+            recent.record((Some(&caller), Port::Application(8080)), Some((&Method::GET, "/")), 1, Mono::ZERO);
+            recent.record((Some(&caller), Port::Program(9100)), Some((&Method::GET, "/")), 2, Mono::ZERO);
+            recent.record((Some(&caller), Port::Program(9100)), None, 4, Mono::ZERO);
+        }
+        let mut rule = RuleParams {
+            ports: vec![9100],
+            ..RuleParams::unlimited("a".into(), RuleSource::Any, Action::Deny)
+        };
+        rule.except.sources.push(RuleSource::Service("prometheus".into()));
+        let policies = [Vec::new(), vec![rule]].map(|rules| {
+            let params = IntentionsParams {
+                mode: EnforcementMode::Enforce,
+                default_action: Action::Allow,
+                roles: Vec::new(),
+                rules,
+            };
+            Policy::compile(&Intentions::Configured(params), &domain)
+        });
+        let shifts = replay(policies, &recent.calls(Mono::ZERO));
+        let denied: BTreeMap<_, _> = shifts.iter().map(|shift| (&*shift.from, shift.denied)).collect();
+        assert_eq!(denied, BTreeMap::from([("prometheus", 0), ("web", 6)]));
+    }
 }

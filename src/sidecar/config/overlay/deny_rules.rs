@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use super::{Base, Record, RecordKind, RecordStatus, Succession, only, record::matches_destination};
-use crate::{Config, diagnostic::shorten, report::Report, sections::intentions, tree::Node, yaml};
+use crate::{Config, diagnostic::shorten, report::Report, sections::rule_parts, tree::Node, yaml};
 use outrigger_policy::authz::{
-    Action, EnforcementMode, Intentions, IntentionsParams, RuleParams, RuleSource, Scope,
+    Action, EnforcementMode, Intentions, IntentionsParams, RuleParams, RuleSource,
 };
 
 impl Record {
@@ -19,13 +19,18 @@ impl Record {
 
     /// Describes what sidecars do with this record if it is invalid.
     pub fn effect_if_invalid(&self) -> String {
-        let Some(source) = self.read_lenient(source).filter(|_| self.denies()) else {
+        let Some(callers) = self.denied_if_invalid() else {
             let is_rule = self.kind == RecordKind::Intention;
             return if is_rule { "ignored, so it neither allows nor denies" } else { "ignored" }.to_owned();
         };
-        let named = self.field("source").filter(|_| source != RuleSource::Any);
-        let callers = named.map_or_else(|| "every caller".to_owned(), |name| format!("`{}`", shorten(&name)));
         format!("invalid, so it denies everything to {callers} wherever it may apply, until it is fixed")
+    }
+
+    /// The callers to which a sidecar denies everything if it cannot read this record, in words; `None` if it ignores it.
+    pub fn denied_if_invalid(&self) -> Option<String> {
+        let source = self.read_lenient(source).filter(|_| self.denies())?;
+        let named = self.field("source").filter(|_| source != RuleSource::Any);
+        Some(named.map_or_else(|| "every caller".to_owned(), |name| format!("`{}`", shorten(&name))))
     }
 
     /// Applies `read` to the text if it is valid YAML, regardless of other errors.
@@ -61,13 +66,7 @@ impl Base {
             let applies = |node: &Node| names.iter().any(|name| may_apply(node, name, bundle));
             let source = record.read_lenient(|node| applies(node).then(|| source(node))).flatten();
             let Some(source) = source else { continue };
-            rules.push(RuleParams {
-                name: Arc::from(record.key()),
-                source,
-                action: Action::Deny,
-                scope: Scope::Everything,
-                claims: Vec::new(),
-            });
+            rules.push(RuleParams::unlimited(Arc::from(record.key()), source, Action::Deny));
             *status = RecordStatus::Widened(findings.clone());
         }
         if rules.is_empty() {
@@ -99,6 +98,6 @@ fn may_apply(node: &Node, service: &str, bundle: &Config) -> bool {
 
 /// Returns the source of the rule; any source if it is invalid.
 fn source(node: &Node) -> RuleSource {
-    let parsed = node.get("source").and_then(|node| intentions::source(node, &mut Report::default()));
+    let parsed = node.get("source").and_then(|node| rule_parts::source(node, &mut Report::default()));
     parsed.unwrap_or(RuleSource::Any)
 }

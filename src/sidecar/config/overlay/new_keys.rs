@@ -1,4 +1,5 @@
-//! What sidecars of the previous release cannot read in a shared entry. They ignore such an entry as a whole.
+//! What sidecars of the previous release cannot read in a shared entry. They ignore such an entry as a whole,
+//! unless it is a rule that denies: then they deny everything to its source (`deny_rules`).
 
 use super::{Record, RecordKind, policy_keys::CONCURRENCY};
 use crate::{sections::resilience::AUTO, tree::Node};
@@ -9,7 +10,8 @@ impl Record {
         let keys: &[&'static str] = match self.kind {
             RecordKind::Policy => &[CONCURRENCY, "wait_for_instance"],
             RecordKind::Route => &["failover"],
-            RecordKind::Intention | RecordKind::Limit | RecordKind::Canary | RecordKind::Task => return None,
+            RecordKind::Intention => &["ports", "except"],
+            RecordKind::Limit | RecordKind::Canary | RecordKind::Task => return None,
         };
         let find = |node: &Node| {
             let is_auto = node.get("panic_threshold").is_some_and(|value| value.is(AUTO));
@@ -33,6 +35,8 @@ mod tests {
             ("policies/a", "panic_threshold: 50", None),
             ("routes/a", "{ split: [], failover: false }", Some("failover")),
             ("routes/a", "service: failover", None),
+            ("intentions/a", "{ source: a, action: allow, ports: [1] }", Some("ports")),
+            ("intentions/a", "{ source: a, action: deny, except: { sources: [b] } }", Some("except")),
         ] {
             assert_eq!(Record::from_key(key, text.into()).unwrap().setting_of_0_6(), expected, "{text}");
         }

@@ -15,7 +15,7 @@ use super::{ALL_SERVICES, Base, Record, RecordKind, UnknownNames, canary, only};
 use crate::{
     Findings, codes, form,
     report::{Report, error, warning},
-    sections::{intentions::ANONYMOUS, load_balancer},
+    sections::{load_balancer, rule_parts::ANONYMOUS},
     span::Span,
     suggest::{closest, is_another_version},
     tree::{Entry, Kind, Node},

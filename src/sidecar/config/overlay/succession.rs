@@ -131,33 +131,43 @@ impl Succession {
         }
     }
 
-    /// Extends the rules about a caller to its new versions.
+    /// Extends the rules about a caller, and the exceptions for it, to its new versions.
     pub(super) fn extend_sources(&self, bundle: &mut Config) {
         let Intentions::Configured(params) = &mut bundle.directory.intentions else { return };
         let mut added = Vec::new();
-        for rule in &params.rules {
-            let is_source = |service: &&Arc<str>| match &rule.source {
-                RuleSource::Service(name) => name == *service,
-                RuleSource::ServicePrefix(prefix) => service.starts_with(&**prefix),
-                RuleSource::InNamespace(pattern) => pattern.covers(service),
-                RuleSource::Any | RuleSource::Id(_) | RuleSource::Anonymous => false,
-            };
-            for service in self.next.keys().filter(is_source) {
-                let follows = |to: &&Arc<str>| {
-                    !is_source(to) && (rule.action == Action::Deny || is_version_of(service, to))
-                };
-                // The services that these rules protect have no say in the canary.
-                let links = self.successors(service).take_while(|link| link.approval.is_operator());
-                added.extend(links.map(|link| &link.to).filter(follows).map(|to| RuleParams {
-                    name: format!("{}{to}/{}", RecordKind::Canary.prefix(), rule.name).into(),
-                    source: RuleSource::Service(Arc::clone(to)),
-                    ..rule.clone()
-                }));
-            }
+        for rule in &mut params.rules {
+            let excepted =
+                rule.except.sources.iter().flat_map(|one| self.new_versions(one, rule.action.opposite()));
+            let excepted: Vec<_> = excepted.map(RuleSource::Service).collect();
+            rule.except.sources.extend(excepted);
+            added.extend(self.new_versions(&rule.source, rule.action).into_iter().map(|to| RuleParams {
+                name: format!("{}{to}/{}", RecordKind::Canary.prefix(), rule.name).into(),
+                source: RuleSource::Service(to),
+                ..rule.clone()
+            }));
         }
         added.sort_by(|one, other| one.name.cmp(&other.name));
         added.dedup_by(|one, other| one.name == other.name);
         params.rules.extend(added);
+    }
+
+    /// The further services that `source` stands for, in a rule with `action`.
+    fn new_versions(&self, source: &RuleSource, action: Action) -> Vec<Arc<str>> {
+        let is_source = |service: &&Arc<str>| match source {
+            RuleSource::Service(name) => name == *service,
+            RuleSource::ServicePrefix(prefix) => service.starts_with(&**prefix),
+            RuleSource::InNamespace(pattern) => pattern.covers(service),
+            RuleSource::Any | RuleSource::Id(_) | RuleSource::Anonymous => false,
+        };
+        let mut found = Vec::new();
+        for service in self.next.keys().filter(is_source) {
+            let follows =
+                |to: &&Arc<str>| !is_source(to) && (action == Action::Deny || is_version_of(service, to));
+            // The services that these rules protect have no say in the canary.
+            let links = self.successors(service).take_while(|link| link.approval.is_operator());
+            found.extend(links.map(|link| &link.to).filter(follows).cloned());
+        }
+        found
     }
 }
 

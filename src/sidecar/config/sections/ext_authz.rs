@@ -7,6 +7,7 @@ use http::{HeaderName, header};
 use super::{
     health_check::STATUSES,
     http_edits,
+    rule_parts::EXCEPT,
     services::{ServiceRef, Services},
 };
 use crate::{
@@ -17,6 +18,7 @@ use crate::{
     span::Span,
     tree::Node,
 };
+use outrigger_policy::authz::Exceptions;
 use outrigger_snapshot::{ExtAuthzParams, Protocol, StatusRange};
 
 keys! {
@@ -30,6 +32,7 @@ keys! {
         "upstream_headers" => upstream_headers: HEADERS;
             aliases ["allowed_upstream_headers", "auth_response_headers"],
         "client_headers" => client_headers: HEADERS; aliases ["allowed_client_headers"],
+        "except" => except: EXCEPT; aliases ["exclude", "unless", "skip"],
     }
 }
 
@@ -49,6 +52,7 @@ pub(crate) fn read(node: &Node, report: &mut Report) -> Option<(ExtAuthzParams, 
         timeout: defaults::EXT_AUTHZ_TIMEOUT,
         expected: vec![StatusRange { first: 200, last: 200 }],
         fail_open: false,
+        except: Exceptions::default(),
         request_headers: vec![header::AUTHORIZATION],
         upstream_headers: Vec::new(),
         client_headers: vec![

@@ -10,12 +10,12 @@ use super::{
     ext_authz::EXT_AUTHZ,
     jwt,
     mtls::Mtls,
-    route_match::{self, HEADERS, METHODS, put_path_pattern},
+    rule_parts::{EXCEPT, PORTS, SOURCE, non_empty_list, permissions, show_permissions},
 };
 use crate::{
-    codec::{Codec, FLAG, Plain, Words, text},
+    codec::{Codec, Plain, Words, text},
     codes, dead_conditions,
-    fields::{AllowMissing, Fields, each, list, named_entries},
+    fields::{AllowMissing, Fields, each, named_entries},
     form,
     keys::keys,
     report::{Report, error, warning},
@@ -32,16 +32,12 @@ use outrigger_policy::authz::{
     Scope, shadowed_rules,
 };
 use outrigger_snapshot::ExtAuthzParams;
-use outrigger_types::NamespacePattern;
 
 /// Values of `action` and `default_action`.
 pub(crate) const ACTIONS: [(&str, Action); 2] = [("allow", Action::Allow), ("deny", Action::Deny)];
 
 /// Keys with rules about callers.
 const RULE_KEYS: [&str; 4] = ["mode", "default_action", "roles", "rules"];
-
-/// Source that matches callers without an identity.
-pub(crate) const ANONYMOUS: &str = "anonymous";
 
 type Role = (Arc<str>, Arc<[Permission]>);
 
@@ -139,18 +135,6 @@ fn show_rule(rule: &RuleParams) -> Value {
     Value::Object(fields)
 }
 
-fn show_permissions(permissions: &[Permission]) -> Value {
-    let show = |Permission { methods, path, headers, exact }: &Permission| {
-        let mut fields = Map::new();
-        put(&mut fields, "methods", METHODS.show(methods));
-        put_path_pattern(&mut fields, path);
-        put(&mut fields, "exact", exact.then_some(true));
-        put(&mut fields, "headers", HEADERS.show(headers));
-        Value::Object(fields)
-    };
-    permissions.iter().map(show).collect()
-}
-
 const ROLES: Plain<Vec<Role>> = Plain {
     read: roles,
     show: |roles| json_mapping(roles.iter().map(|(name, granted)| (name, show_permissions(granted)))),
@@ -188,6 +172,8 @@ keys! {
         "permissions"; aliases ["to", "permission"],
         "role",
         "claims"; aliases ["when"],
+        "ports" => ports: PORTS; aliases ["port"],
+        "except" => except: EXCEPT; aliases ["exclude", "unless", "not"],
     }
     rest { scope: _, claims: _ }
 }
@@ -199,13 +185,7 @@ fn rule(
     report: &mut Report,
 ) -> Option<ParsedRule> {
     let fields = Fields::open(node, RULE.section, report)?;
-    let mut params = RuleParams {
-        name: format!("rule-{position}").into(),
-        source: RuleSource::Any,
-        action: Action::Deny,
-        scope: Scope::Everything,
-        claims: Vec::new(),
-    };
+    let mut params = RuleParams::unlimited(format!("rule-{position}").into(), RuleSource::Any, Action::Deny);
     let is_complete = RULE.fill(&mut params, &fields, report);
     let scope = match fields.one_of(&["permissions", "role"], AllowMissing::Yes, report) {
         None => Some(Scope::Everything),
@@ -217,100 +197,6 @@ fn rule(
     }
     params.scope = scope?;
     is_complete.map(|()| ParsedRule { params, span: node.span, source: fields.span_of("source") })
-}
-
-const SOURCE: Plain<RuleSource> = Plain {
-    read: source,
-    show: |source| match source {
-        RuleSource::Service(name) => (&**name).into(),
-        RuleSource::ServicePrefix(prefix) => format!("{prefix}*").into(),
-        RuleSource::InNamespace(pattern) => pattern.to_string().into(),
-        RuleSource::Any => "*".into(),
-        RuleSource::Id(id) => id.to_string().into(),
-        RuleSource::Anonymous => ANONYMOUS.into(),
-    },
-};
-
-/// Reads a source: a service, a name prefix with `*` and perhaps a namespace, a SPIFFE ID, or `anonymous`.
-pub(crate) fn source(node: &Node, report: &mut Report) -> Option<RuleSource> {
-    let scalar = value::text_scalar(node, "a source", "web", report)?;
-    let text = scalar.text.as_str();
-    if let Some(pattern) = NamespacePattern::parse(text) {
-        return Some(RuleSource::InNamespace(pattern));
-    }
-    let prefix = text.strip_suffix('*');
-    let is_service = |name: &str| form::is_name(name, "") && name != "." && name != "..";
-    match prefix {
-        _ if text == ANONYMOUS => return Some(RuleSource::Anonymous),
-        Some("") => return Some(RuleSource::Any),
-        Some(prefix) if form::is_name(prefix, "") => return Some(RuleSource::ServicePrefix(prefix.into())),
-        None if is_service(text) => return Some(RuleSource::Service(text.into())),
-        _ => {}
-    }
-    let finding = form::malformed(node, scalar, "a source");
-    if text.contains("://") && !text.ends_with('*') {
-        return match text.parse() {
-            Ok(id) => Some(RuleSource::Id(id)),
-            Err(error) => finding.label(error.to_string()).fail(report),
-        };
-    }
-    finding
-        .label("neither a service nor an identity")
-        .help("for example `web`, `batch-*`, `*`, `*.NAMESPACE`, `anonymous`, or `spiffe://mesh.example/service/web`")
-        .fail(report)
-}
-
-/// Reads a list with at least one item: an empty list would look like a restriction, but would have no effect.
-fn non_empty_list<'n, T>(
-    node: &'n Node,
-    what: &str,
-    report: &mut Report,
-    read: impl FnMut(&'n Node, &mut Report) -> Option<T>,
-) -> Option<Vec<T>> {
-    if list(node, what, report)?.is_empty() {
-        return error(codes::MISSING_KEY, node.span, format!("the list of {what} is empty"))
-            .label("needs at least one")
-            .help("remove the key if it does not matter")
-            .fail(report);
-    }
-    each(node, what, report, read)
-}
-
-fn permissions(node: &Node, report: &mut Report) -> Option<Arc<[Permission]>> {
-    non_empty_list(node, "permissions", report, permission).map(Into::into)
-}
-
-keys! {
-    static PERMISSION = "permission", "methods: [GET], path_prefix: /api" {
-        "methods"; aliases ["method"],
-        "path",
-        "path_prefix"; aliases ["prefix", "paths"],
-        "path_regex"; aliases ["regex"],
-        "exact",
-        "headers"; aliases ["header"],
-    }
-}
-
-fn permission(node: &Node, report: &mut Report) -> Option<Permission> {
-    let fields = Fields::open(node, &PERMISSION, report)?;
-    let methods = fields
-        .optional("methods", report, |node, report| non_empty_list(node, "methods", report, form::method));
-    let headers = fields.optional("headers", report, |node, report| {
-        non_empty_list(node, "conditions", report, route_match::header)
-    });
-    let permission = Permission {
-        methods: methods.unwrap_or_default(),
-        path: route_match::path_pattern(&fields, report).unwrap_or_default(),
-        headers: headers.unwrap_or_default(),
-        exact: fields.value("exact", &FLAG, false, report),
-    };
-    if node.entries().is_empty() {
-        return error(codes::CHOICE, node.span, "the permission has no condition")
-            .label("it would match every request")
-            .help("remove `permissions` to match every request")
-            .fail(report);
-    }
-    Some(permission)
 }
 
 fn role(node: &Node, roles: &FxHashMap<&str, &Role>, report: &mut Report) -> Option<Scope> {

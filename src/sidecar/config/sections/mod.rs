@@ -21,6 +21,7 @@ pub(super) mod resilience;
 pub(super) mod retry;
 pub(super) mod route_match;
 pub(super) mod routes;
+pub(crate) mod rule_parts;
 pub(super) mod services;
 pub(super) mod span_export;
 pub(super) mod store;

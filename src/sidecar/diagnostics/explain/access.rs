@@ -1,6 +1,6 @@
 //! Who may call whom: each sidecar puts its compiled rules to the test with the callers that they name.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -11,10 +11,10 @@ use crate::{
     },
     members::{Question, Role, Sidecar, usual_deadline},
 };
-use outrigger_api::explain::{CallerAccess, InstanceRateLimit, MeshAccess, ServiceAccess};
+use outrigger_api::explain::{CallerAccess, InstanceRateLimit, MeshAccess, PortAccess, ServiceAccess};
 use outrigger_changes::shared;
 use outrigger_journal::ANONYMOUS;
-use outrigger_policy::authz::{Action, EnforcementMode, Intentions, RuleSource};
+use outrigger_policy::authz::{Action, EnforcementMode, Intentions, Port, RuleSource};
 use outrigger_rt::run_blocking;
 use outrigger_snapshot::listeners::MtlsMode;
 use outrigger_types::{NamespacePattern, Secret, SpiffeId};
@@ -82,16 +82,17 @@ fn callers(local: &Local) -> Vec<CallerAccess> {
     // The positions of the rules with each source.
     let mut sources: BTreeMap<String, Vec<usize>> =
         ["*", ANONYMOUS].map(|name| (name.to_owned(), Vec::new())).into();
+    let name = |source: &RuleSource| match source {
+        RuleSource::Id(id) => domain.service_of(id).map_or_else(|| id.to_string(), Into::into),
+        _ => source.to_string(),
+    };
     for (index, rule) in local.rules().iter().enumerate() {
-        let source = match &rule.source {
-            RuleSource::Service(name) => name.to_string(),
-            RuleSource::ServicePrefix(prefix) => format!("{prefix}*"),
-            RuleSource::InNamespace(pattern) => pattern.to_string(),
-            RuleSource::Any => "*".to_owned(),
-            RuleSource::Id(id) => domain.service_of(id).map_or_else(|| id.to_string(), Into::into),
-            RuleSource::Anonymous => ANONYMOUS.to_owned(),
-        };
-        sources.entry(source).or_default().push(index);
+        sources.entry(name(&rule.source)).or_default().push(index);
+        for (at, excepted) in rule.except.sources.iter().enumerate() {
+            if !local.is_rule_substituted(index, &format!("except/sources/{at}")) {
+                sources.entry(name(excepted)).or_default();
+            }
+        }
     }
     let patterns: Vec<_> = sources
         .iter()
@@ -130,20 +131,42 @@ fn callers(local: &Local) -> Vec<CallerAccess> {
         rules.dedup();
         CallerAccess {
             from: if is_secret { MASK.to_owned() } else { from },
-            access: access(local, id.as_ref()).to_owned(),
-            rules: rules.into_iter().filter_map(|rule| local.rule_name(rule)).map(str::to_owned).collect(),
+            ..caller_access(local, id.as_ref(), rules)
         }
     };
     sources.into_iter().map(describe).collect()
 }
 
-fn access(local: &Local, caller: Option<&SpiffeId>) -> &'static str {
+/// `rules` are the positions of those whose source includes `caller`.
+fn caller_access(local: &Local, caller: Option<&SpiffeId>, rules: Vec<usize>) -> CallerAccess {
+    let inbound = &local.snapshot.inbound;
+    let named: BTreeSet<u16> = rules.iter().flat_map(|rule| &local.rules()[*rule].ports).copied().collect();
+    let at = |port| PortAccess { port, access: access(local, caller, inbound.port_at(port)).to_owned() };
+    let ports: Vec<_> = named.into_iter().map(at).collect();
+    // In a pod, this stands for the ports that no rule names.
+    let usual = access(local, caller, inbound.port().map_or(Port::Socket, Port::Application));
+    let (excepting, rules) = rules.into_iter().partition(|rule| inbound.authz.excepts(*rule, caller));
+    let names = |rules: Vec<usize>| {
+        rules.into_iter().filter_map(|rule| local.rule_name(rule)).map(str::to_owned).collect()
+    };
+    CallerAccess {
+        from: String::new(),
+        access: if ports.iter().all(|port| port.access == usual) { usual } else { "partly" }.to_owned(),
+        rules: names(rules),
+        ports,
+        excepted_by: names(excepting),
+    }
+}
+
+fn access(local: &Local, caller: Option<&SpiffeId>, port: Port) -> &'static str {
     let (inbound, mode) = (&local.snapshot.inbound, local.config.listeners.mtls.mode);
     // Without mutual TLS, nobody has an identity.
     let caller = caller.filter(|_| mode != MtlsMode::Disabled);
-    if (caller.is_none() && mode == MtlsMode::Strict) || !inbound.authz.may_allow_requests(caller) {
+    if (caller.is_none() && mode == MtlsMode::Strict) || !inbound.authz.may_allow_requests(caller, port) {
         "deny"
-    } else if inbound.authz.decide_connection(caller).action == Action::Allow && inbound.allows_raw_tcp() {
+    } else if inbound.authz.decide_connection(caller, port).action == Action::Allow
+        && (matches!(port, Port::Program(_)) || inbound.allows_raw_tcp(caller))
+    {
         "allow"
     } else {
         "partly"

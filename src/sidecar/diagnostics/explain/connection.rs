@@ -14,7 +14,7 @@ use crate::{
     },
     status::denial::Rules,
 };
-use outrigger_policy::authz::{Action, EnforcementMode, Reason};
+use outrigger_policy::authz::{Action, EnforcementMode, Port, Reason};
 use outrigger_rt::clock;
 use outrigger_snapshot::{
     Cluster, Endpoint, Protocol, SelectionId,
@@ -103,17 +103,30 @@ pub(crate) fn inbound(local: &Local, caller: Option<&str>, port: Option<u16>) ->
         };
     }
     let protocol = inbound.cluster.params.protocol;
+    let rules = Rules {
+        config: &local.config,
+        shared: &local.shared,
+        policy: &inbound.authz,
+        has_store: local.parts.store.is_some(),
+    };
+    let (name, port) =
+        (caller.unwrap_or("anonymous"), port.map_or(inbound.port_for(None), |port| inbound.port_at(port)));
     if matches!((mode, caller), (MtlsMode::Strict, None) | (MtlsMode::Disabled, Some(_))) {
         let why = format!("{own} {} mutual TLS", if caller.is_some() { "has no" } else { "requires" });
         reject(&mut answer, "mtls", &why).at(local.section(&["mtls"]).place("mode"));
     } else if other_port.is_none() && matches!(protocol, Protocol::Http1 | Protocol::Http2) {
         reject(&mut answer, "protocol", &format!("{own} takes only HTTP"))
             .at(local.section(&["service"]).place("protocol"));
-    } else if other_port.is_none() && !inbound.allows_raw_tcp() {
+    } else if port == Port::Undecided && !inbound.authz.ports().is_empty() {
+        answer.unknown(
+            "rule",
+            &format!("the rules of {own} name ports, and that of the connection is not known"),
+        );
+    } else if other_port.is_none() && !inbound.allows_raw_tcp(rules.identity(name).as_ref()) {
         let why =
             format!("{own} checks each request with a JWT or `ext_authz`, which a connection cannot pass");
         reject(&mut answer, "rule", &why).at(local.file.place(&["intentions"]));
-    } else if is_allowed(local, caller.unwrap_or("anonymous"), &mut answer) {
+    } else if is_allowed(local, &rules, (name, port), &mut answer) {
         if other_port.is_none() {
             traffic::describe_limit(local, &mut answer);
         }
@@ -140,7 +153,12 @@ fn to_service(local: &Local, cluster: &Cluster, answer: &mut Answer) {
         reject(answer, "endpoint", &format!("{name} has no endpoint for it"));
         return;
     }
-    let request = Forwarded { head: Head::of_connection(name, None), caller: None, withheld: Vec::new() };
+    let request = Forwarded {
+        head: Head::of_connection(name, None),
+        caller: None,
+        withheld: Vec::new(),
+        pod_port: None,
+    };
     service::add_hops(local, (cluster, name), &candidates, &request, answer);
 }
 
@@ -179,7 +197,8 @@ fn to_sidecars(
         "service",
         format!("{service}, {}", if caller.is_some() { "with mutual TLS" } else { "in plaintext" }),
     );
-    let request = Forwarded { head: Head::of_connection(service, port), caller, withheld: Vec::new() };
+    let request =
+        Forwarded { head: Head::of_connection(service, port), caller, withheld: Vec::new(), pod_port: None };
     answer.hops.push(Hop { service: service.to_owned(), request, addresses });
 }
 
@@ -231,21 +250,15 @@ fn captured(local: &Local, name: &str, ip: Option<IpAddr>, port: Option<u16>, an
 }
 
 /// Describes the decision of the rules, and how to change a denial.
-fn is_allowed(local: &Local, caller: &str, answer: &mut Answer) -> bool {
+fn is_allowed(local: &Local, rules: &Rules<'_>, (caller, port): (&str, Port), answer: &mut Answer) -> bool {
     let (own, policy) = (&local.config.directory.local.name, &local.snapshot.inbound.authz);
     if policy.mode() == EnforcementMode::Enforce && !local.parts.state.opening.is_open() {
         reject(answer, "rule", &format!("{own} has not read the shared rules yet"));
         return false;
     }
-    let rules = Rules {
-        config: &local.config,
-        shared: &local.shared,
-        policy,
-        has_store: local.parts.store.is_some(),
-    };
-    let (decision, denial) =
-        (policy.decide_connection(rules.identity(caller).as_ref()), rules.denial(caller));
-    let text = local.describe_decision(caller, decision);
+    let id = rules.identity(caller);
+    let (decision, denial) = (policy.decide_connection(id.as_ref(), port), rules.denial(caller, port));
+    let text = local.describe_decision(caller, port, decision);
     let step = match decision.action {
         Action::Allow => answer.step("rule", text),
         Action::Deny if denial.is_some() => reject(answer, "rule", &text),
@@ -256,8 +269,14 @@ fn is_allowed(local: &Local, caller: &str, answer: &mut Answer) -> bool {
         Reason::Default => Some(local.section(&["intentions"]).place("default_action")),
     });
     let Some(denial) = denial else { return true };
-    if decision.reason == Reason::Default {
-        answer.step("hint", how_to_allow(&denial, caller, own));
+    if matches!(port, Port::Program(_)) && policy.may_allow_requests(id.as_ref(), port) {
+        answer.step("hint", "some HTTP requests are allowed there; ask `outrigger intentions test --port`");
+    } else if decision.reason == Reason::Default {
+        let ports = match port {
+            Port::Application(port) | Port::Program(port) if !policy.ports().is_empty() => vec![port],
+            Port::Application(_) | Port::Program(_) | Port::Socket | Port::Undecided => Vec::new(),
+        };
+        answer.step("hint", how_to_allow(&denial, caller, own, &ports));
     }
     false
 }

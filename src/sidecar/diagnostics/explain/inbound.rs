@@ -13,7 +13,7 @@ use crate::{
     },
     members::{Question, Role, Sidecar},
 };
-use outrigger_policy::authz::{Action, EnforcementMode, Reason, Scope, is_header_alias};
+use outrigger_policy::authz::{Action, EnforcementMode, Port, Reason, RuleParams, is_header_alias};
 use outrigger_proxy::dry_run::{Check, DryRun};
 use outrigger_snapshot::listeners::MtlsMode;
 use outrigger_types::{Direction, SpiffeId};
@@ -36,7 +36,8 @@ impl Question for Inbound {
             self.request.caller.as_ref().map(|name| local.config.directory.trust_domain.service(name));
         let caller = caller.transpose().map_err(|error| error.to_string())?;
         if let Some((_, port)) = self.request.head.connection() {
-            let mut answer = connection::inbound(local, self.request.caller.as_deref(), port);
+            let mut answer =
+                connection::inbound(local, self.request.caller.as_deref(), self.request.pod_port.or(port));
             describe_application(local, &mut answer);
             return Ok(answer);
         }
@@ -73,7 +74,13 @@ impl Question for Inbound {
                 traffic::describe_limit(local, &mut answer);
                 traffic::describe_timeout(&section, inbound.route.timeout, &mut answer);
                 describe_application(local, &mut answer);
-                if checks.contains(&Check::External) && inbound.authz.mode() == EnforcementMode::Enforce {
+                if checks.contains(&Check::External) && request.is_exempt(self.port(local)) {
+                    let place = local.file.place(&["intentions", "ext_authz", "except"]);
+                    answer.step("ext_authz", "not asked, by `except`").at(place);
+                    answer.end(Outcome::Forwarded, format!("forwarded to {service}"));
+                } else if checks.contains(&Check::External)
+                    && inbound.authz.mode() == EnforcementMode::Enforce
+                {
                     let why = format!("{service} asks an external service about each request");
                     answer.unknown("ext_authz", &why).at(local.file.place(&["intentions", "ext_authz"]));
                 } else {
@@ -86,6 +93,10 @@ impl Question for Inbound {
 }
 
 impl Inbound {
+    fn port(&self, local: &Local) -> Port {
+        local.snapshot.inbound.port_for(self.request.pod_port)
+    }
+
     /// Describes the checks of token and rules. Returns whether the request passes them.
     fn authorize(
         &self,
@@ -101,7 +112,15 @@ impl Inbound {
                 .unknown("rule", &format!("{service} checks `{name}`, whose value only a real request has"));
             return false;
         }
-        let (token, decision) = request.authorize();
+        let port = self.port(local);
+        if port == Port::Undecided && !local.snapshot.inbound.authz.ports().is_empty() {
+            answer.unknown(
+                "rule",
+                &format!("the rules of {service} name ports, and that of the request is not known"),
+            );
+            return false;
+        }
+        let (token, decision) = request.authorize(port);
         // As in a response, the reason is not for everybody: it would help to forge a token.
         match token.map_err(|refusal| if local.is_trusted { format!(" ({refusal})") } else { String::new() })
         {
@@ -126,7 +145,8 @@ impl Inbound {
             answer.reject("rule", 503, &format!("{service} has not read the shared rules yet"));
             return false;
         }
-        let text = local.describe_decision(self.request.caller.as_deref().unwrap_or("anonymous"), decision);
+        let text =
+            local.describe_decision(self.request.caller.as_deref().unwrap_or("anonymous"), port, decision);
         let step = match decision.action {
             Action::Allow => answer.step("rule", text),
             Action::Deny if is_enforced => answer.reject("rule", 403, &text),
@@ -142,15 +162,14 @@ impl Inbound {
     /// A part of the request that a check may read, and that the question lacks.
     fn missing_value(&self, local: &Local, caller: Option<&SpiffeId>, request: &DryRun<'_>) -> Option<&str> {
         let inbound = &local.snapshot.inbound;
-        let permissions = local.rules().iter().flat_map(|rule| match &rule.scope {
-            Scope::Everything => &[][..],
-            Scope::Permissions(permissions) | Scope::Role(_, permissions) => permissions,
-        });
+        let permissions = local.rules().iter().flat_map(RuleParams::all_permissions).map(|(one, _)| one);
+        let exempt = inbound.ext_authz.as_ref().map_or(&[][..], |authz| &authz.params.except.permissions);
+        let permissions: Vec<_> = permissions.chain(exempt).collect();
         let is_read = |name: &&str| match *name {
-            PATH => inbound.authz.reads_path(caller),
+            PATH => inbound.authz.reads_path(caller) || !exempt.is_empty(),
             "authorization" if inbound.jwt.is_some() => true,
             _ => permissions
-                .clone()
+                .iter()
                 .flat_map(|one| &one.headers)
                 .any(|one| is_header_alias(one.name.as_str(), name)),
         };

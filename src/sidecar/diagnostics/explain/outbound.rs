@@ -181,7 +181,7 @@ fn describe_forward(
         for (key, edits) in [("headers.request", &route.request_headers)].into_iter().chain(of_target) {
             withheld.extend(describe_edits(local, (&section, key), edits, &mut head, answer));
         }
-        let forwarded = Forwarded { head: Head::of(&head), caller: None, withheld };
+        let forwarded = Forwarded { head: Head::of(&head), caller: None, withheld, pod_port: None };
         let cluster = &forward.destinations[way.destination].cluster;
         let candidates = request.candidates(forward, cluster, way.selection, clock::now());
         service::describe_endpoints(local, cluster, way.selection, &candidates, answer);

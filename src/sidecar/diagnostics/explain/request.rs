@@ -24,6 +24,9 @@ pub(crate) struct Forwarded {
     pub(crate) caller: Option<String>,
     /// Headers whose real values are not in `head`, and perhaps [`PATH`].
     pub(crate) withheld: Vec<String>,
+    /// The port of a pod that it goes to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) pod_port: Option<u16>,
 }
 
 /// Stands for the path among the names of headers.

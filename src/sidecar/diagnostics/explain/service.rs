@@ -1,5 +1,6 @@
 //! Describes where a route leads: splits, canaries, services and their endpoints.
 
+use std::collections::BTreeMap;
 use std::{net::SocketAddr, sync::Arc};
 
 use crate::{
@@ -187,7 +188,7 @@ pub(crate) fn add_hops(
     if candidates.iter().all(|endpoint| endpoint.state(clock::now()) != EndpointState::Healthy) {
         answer.unknown("endpoint", &format!("{name} has no healthy endpoint; one is tried anyway")).problem();
     }
-    let (mut secured, mut plain) = (Vec::<SocketAddr>::new(), Vec::new());
+    let (mut secured, mut plain) = (BTreeMap::<Option<u16>, Vec<SocketAddr>>::new(), Vec::new());
     for endpoint in candidates {
         match (&cluster.tls, &endpoint.address) {
             (UpstreamTls::Unusable, _) => {
@@ -198,20 +199,21 @@ pub(crate) fn add_hops(
             }
             (UpstreamTls::None, EndpointAddress::Tcp(address)) => plain.push(*address),
             (UpstreamTls::Mesh(_) | UpstreamTls::Onward(_), EndpointAddress::Tcp(address)) => {
-                secured.push(*address);
+                secured.entry(None).or_default().push(*address);
             }
             (UpstreamTls::Pods(pods), EndpointAddress::Tcp(address)) => match pods.sidecars.get(address) {
-                Some(sidecar) => secured.push(sidecar.address),
+                Some(sidecar) => secured.entry(Some(address.port())).or_default().push(sidecar.address),
                 None => plain.push(*address),
             },
         }
     }
-    for (caller, addresses) in [(Some(local.config.directory.local.name.to_string()), secured), (None, plain)]
-    {
+    let own = || Some(local.config.directory.local.name.to_string());
+    let secured = secured.into_iter().map(|(pod_port, addresses)| (own(), pod_port, addresses));
+    for (caller, pod_port, addresses) in secured.chain([(None, None, plain)]) {
         if !addresses.is_empty() {
             answer.hops.push(Hop {
                 service: name.to_owned(),
-                request: Forwarded { caller, ..request.clone() },
+                request: Forwarded { caller, pod_port, ..request.clone() },
                 addresses,
             });
         }

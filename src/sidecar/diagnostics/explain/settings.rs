@@ -11,7 +11,7 @@ use crate::{
 };
 use outrigger_config::{ALL_SERVICES, Base, Config, Place, RecordKind};
 use outrigger_membership::MembershipView;
-use outrigger_policy::authz::{Action, Decision, Intentions, Reason, RuleParams};
+use outrigger_policy::authz::{Action, Decision, Intentions, Port, Reason, RuleParams};
 use outrigger_process::records::{SharedRecord, SharedView};
 use outrigger_snapshot::{Forward, MeshSnapshot, Route};
 
@@ -114,7 +114,7 @@ impl Local {
     }
 
     /// Says what the rules have decided about `caller`.
-    pub(crate) fn describe_decision(&self, caller: &str, decision: Decision) -> String {
+    pub(crate) fn describe_decision(&self, caller: &str, port: Port, decision: Decision) -> String {
         let verb = if decision.action == Action::Allow { "allows" } else { "denies" };
         let why = match decision.reason {
             Reason::Default => "as no rule matches".to_owned(),
@@ -122,7 +122,15 @@ impl Local {
                 .rule_name(index)
                 .map_or_else(|| "by a rule of its file".to_owned(), |name| format!("by the rule {name}")),
         };
-        format!("{} {verb} {caller} {why}", self.config.directory.local.name)
+        let place = match port {
+            Port::Application(port) | Port::Program(port)
+                if !self.snapshot.inbound.authz.ports().is_empty() =>
+            {
+                format!(" at port {port}")
+            }
+            Port::Application(_) | Port::Program(_) | Port::Socket | Port::Undecided => String::new(),
+        };
+        format!("{} {verb} {caller}{place} {why}", self.config.directory.local.name)
     }
 
     /// Where the rule at `index` is written, if the asker may see it.

@@ -14,7 +14,7 @@ use outrigger_config::{
     self as config, CombinedConfig, Config, Record, RecordKind, RecordStatus, Succession,
 };
 use outrigger_membership::{Member, MemberId, MemberState};
-use outrigger_policy::authz::{Action, EnforcementMode, Policy, Reason, Request};
+use outrigger_policy::authz::{Action, EnforcementMode, Policy, Port, Reason, Request};
 use outrigger_process::{
     calls::MemberCalls,
     queries::{Asker, Question},
@@ -26,7 +26,7 @@ use outrigger_proxy::path;
 use outrigger_rpc::Refusal;
 use outrigger_rt::run_blocking;
 use outrigger_snapshot::listeners::MtlsMode;
-use outrigger_types::{Claims, SpiffeId};
+use outrigger_types::{Claims, EndpointAddress, SpiffeId};
 
 /// Question to a member: evaluate a request.
 pub const METHOD: &str = "rules/try";
@@ -43,6 +43,7 @@ pub struct RequestEvaluator {
 /// A request in the form that the rules are evaluated on.
 struct TrialRequest {
     source: Option<SpiffeId>,
+    port: Port,
     method: Method,
     target: Uri,
     headers: HeaderMap,
@@ -60,6 +61,20 @@ pub fn parse_dry_run(body: &[u8]) -> Result<DryRunRequest, Problem> {
             let example = "{\"from\": \"batch\", \"to\": \"shop\", \"method\": \"GET\", \"path\": \"/\", \"headers\": [[\"x-a\", \"1\"]]}";
             Problem::new(StatusCode::BAD_REQUEST, format!("expected a body like {example}: {error}"))
         })
+}
+
+/// Where a call to the port `number` ends. Without one, it is for the application.
+fn port_of(number: Option<u16>, bundle: &Config) -> Port {
+    let local = &bundle.directory.local;
+    match &local.address {
+        _ if local.all_ports => number.map_or(Port::Undecided, Port::Application),
+        Some(EndpointAddress::Tcp(own)) => match number {
+            Some(number) if number != own.port() => Port::Program(number),
+            Some(_) | None => Port::Application(own.port()),
+        },
+        Some(EndpointAddress::Unix(_)) => Port::Socket,
+        None => number.map_or(Port::Socket, Port::Program),
+    }
 }
 
 fn to_request(trial: &DryRunRequest, bundle: &Config) -> Result<TrialRequest, String> {
@@ -88,7 +103,16 @@ fn to_request(trial: &DryRunRequest, bundle: &Config) -> Result<TrialRequest, St
     let upgrade = headers.remove(header::UPGRADE);
     let pairs = trial.claims.iter().map(|(name, value)| (name.as_str().into(), value.as_str().into()));
     let claims = (!trial.claims.is_empty()).then(|| pairs.collect());
-    Ok(TrialRequest { source, method, target, headers, host, upgrade, claims })
+    Ok(TrialRequest {
+        source,
+        port: port_of(trial.port, bundle),
+        method,
+        target,
+        headers,
+        host,
+        upgrade,
+        claims,
+    })
 }
 
 impl RequestEvaluator {
@@ -194,19 +218,36 @@ fn decide(
     request: &TrialRequest,
     show_local_rules: bool,
 ) -> DryRunOutcome {
-    let TrialRequest { source, method, target, headers, host, upgrade, claims } = request;
-    if source.is_none() && bundle.listeners.mtls.mode == MtlsMode::Strict {
-        return denied("mtls");
+    let TrialRequest { source, port, method, target, headers, host, upgrade, claims } = request;
+    let (mtls, passthrough) = (&bundle.listeners.mtls, &bundle.directory.passthrough);
+    match *port {
+        Port::Undecided if !policy.ports().is_empty() => {
+            return failed("its rules name ports, so the request needs one (--port)".to_owned());
+        }
+        Port::Program(_) if passthrough.as_ref().is_some_and(|all| !all.inbound) => {
+            return denied("passthrough_off");
+        }
+        Port::Program(_) if passthrough.is_none() || !mtls.is_strict() => {
+            return without_rule("allow", "open_port");
+        }
+        Port::Program(number) if mtls.open_ports.contains(&number) => {
+            return without_rule("allow", "open_port");
+        }
+        _ if source.is_none() && mtls.mode == MtlsMode::Strict => return denied("mtls"),
+        Port::Application(_) | Port::Program(_) | Port::Socket | Port::Undecided => {}
     }
-    let decision = policy.decide(&Request {
+    let request = &Request {
         source: source.as_ref(),
+        port: *port,
         method,
         path: target.path(),
         headers: Some(headers),
         host,
         upgrade: upgrade.as_ref(),
         claims: claims.as_ref(),
-    });
+    };
+    let decision = policy.decide(request);
+    let is_application = !matches!(port, Port::Program(_));
     let (rule, reason) = match decision.reason {
         Reason::Default => (None, "default_action"),
         Reason::Rule(index) => (policy.name(index).map(ToString::to_string), "rule"),
@@ -214,8 +255,13 @@ fn decide(
     let rule = rule.filter(|name| show_local_rules || shared_rule(shared, name).is_some());
     let action = if decision.action == Action::Allow { "allow" } else { "deny" };
     let other_checks = [
-        bundle.directory.jwt.as_ref().map(|_| "jwt"),
-        bundle.directory.ext_authz.as_ref().map(|_| "ext_authz"),
+        bundle.directory.jwt.as_ref().filter(|_| is_application).map(|_| "jwt"),
+        bundle
+            .directory
+            .ext_authz
+            .as_ref()
+            .filter(|_| is_application && !policy.is_exempt(request))
+            .map(|_| "ext_authz"),
     ];
     let mode = if policy.mode() == EnforcementMode::Audit { "audit" } else { "enforce" };
     let decision = DryRunDecision {
@@ -243,8 +289,12 @@ pub(crate) fn may_see_file(asker: &Asker, config: &Config) -> bool {
 
 /// A denial before any rule is evaluated.
 fn denied(reason: &str) -> DryRunOutcome {
+    without_rule("deny", reason)
+}
+
+fn without_rule(action: &str, reason: &str) -> DryRunOutcome {
     let decision =
-        DryRunDecision { action: "deny".to_owned(), reason: reason.to_owned(), ..DryRunDecision::default() };
+        DryRunDecision { action: action.to_owned(), reason: reason.to_owned(), ..DryRunDecision::default() };
     DryRunOutcome { decision: Some(decision), error: None }
 }
 

@@ -3,7 +3,7 @@
 use crate::{diagnosis::observations::Barrier, status::authz_dry_run::shared_rule};
 use outrigger_config::Config;
 use outrigger_journal::ANONYMOUS;
-use outrigger_policy::authz::{Action, EnforcementMode, Intentions, Policy, Reason};
+use outrigger_policy::authz::{Action, EnforcementMode, Intentions, Policy, Port, Reason};
 use outrigger_process::records::SharedView;
 use outrigger_types::SpiffeId;
 
@@ -30,9 +30,9 @@ impl Rules<'_> {
         }
     }
 
-    /// What denies the connections of `caller` now.
-    pub(crate) fn denial(&self, caller: &str) -> Option<Barrier> {
-        let decision = self.policy.decide_connection(self.identity(caller).as_ref());
+    /// What denies the connections of `caller` to `port` now.
+    pub(crate) fn denial(&self, caller: &str, port: Port) -> Option<Barrier> {
+        let decision = self.policy.decide_connection(self.identity(caller).as_ref(), port);
         if decision.action == Action::Allow || self.policy.mode() == EnforcementMode::Audit {
             return None;
         }

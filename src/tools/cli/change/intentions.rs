@@ -1,7 +1,9 @@
 //! `outrigger intentions`: lists and changes the rules about who may call a service.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{
     intentions_test::{self, TestArgs},
@@ -28,6 +30,7 @@ use outrigger_console::{
                   outrigger intentions ls\n  \
                   outrigger intentions allow web --to shop\n  \
                   outrigger intentions deny 'batch-*' --to '*' --name no-batch\n  \
+                  outrigger intentions deny '*' --to shop --port 9100 --except prometheus\n  \
                   outrigger intentions rm web/shop"
 )]
 pub(crate) enum IntentionsCommand {
@@ -56,7 +59,13 @@ pub(crate) struct RuleArgs {
     /// Called service: a name, `batch-*` or `*`. Default: the service of the queried sidecar
     #[arg(long, value_name = "SERVICE")]
     to: Option<String>,
-    /// Name of the rule. Default: SOURCE/SERVICE, so a later `allow` or `deny` for the same pair replaces the earlier rule
+    /// Only at this port; can be repeated. Default: all ports
+    #[arg(long = "port", value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    ports: Vec<u16>,
+    /// Not for this caller; can be repeated
+    #[arg(long, value_name = "SOURCE")]
+    except: Vec<String>,
+    /// Name of the rule. Default: SOURCE/SERVICE and each /PORT, so a later `allow` or `deny` for the same pair replaces the earlier rule
     #[arg(long)]
     name: Option<String>,
     /// Caller: a service, `batch-*`, `*`, `*.NAMESPACE`, `anonymous` or a SPIFFE ID
@@ -69,6 +78,10 @@ struct Rule<'r> {
     source: &'r str,
     action: &'r str,
     destination: &'r str,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    ports: &'r BTreeSet<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    except: Option<Value>,
 }
 
 /// The part of a sidecar's status that names its service.
@@ -99,8 +112,13 @@ fn write(args: &RuleArgs, action: &str) -> Result<(), Failure> {
         Some(to) => to.clone(),
         None => args.admin.get::<OwnService>("/v1/status")?.service,
     };
-    let name = args.name.clone().unwrap_or_else(|| default_name(&args.source, &to));
-    let rule = sorted(&Rule { source: &args.source, action, destination: &to });
+    let ports = &args.ports.iter().copied().collect::<BTreeSet<u16>>();
+    // A rule for one port must not replace that for the whole service.
+    let with_ports =
+        || ports.iter().fold(default_name(&args.source, &to), |name, port| format!("{name}/{port}"));
+    let name = args.name.clone().unwrap_or_else(with_ports);
+    let except = (!args.except.is_empty()).then(|| json!({ "sources": args.except }));
+    let rule = sorted(&Rule { source: &args.source, action, destination: &to, ports, except });
     let path = args.writing.path(API_PATH, &name, Some(args.insisting));
     args.writing.write(&args.admin, ("PUT", &path), format!("{rule}\n"))
 }
@@ -154,10 +172,16 @@ fn permissions(IntentionItem { entry, settings, .. }: &IntentionItem) -> Vec<[St
     let claims = settings.get("claims").and_then(Value::as_object).into_iter().flatten();
     let claims: String =
         claims.map(|(name, values)| format!(" with claim {name}={}", words(values))).collect();
-    if rows.is_empty() && !claims.is_empty() {
-        rows.push("any path".to_owned());
+    let ports = settings.get("ports").map(|ports| format!(" at port {}", words(ports))).unwrap_or_default();
+    let except = settings.get("except").unwrap_or(&Value::Null);
+    let sources =
+        except["sources"].as_array().into_iter().flatten().map(|source| format!("from {}", words(source)));
+    let excepted = sources.chain(except["permissions"].as_array().into_iter().flatten().map(permission));
+    let limits = claims + &ports + &excepted.map(|one| format!("; except {one}")).collect::<String>();
+    if rows.is_empty() && !limits.is_empty() {
+        rows.push(if settings.contains_key("claims") { "any path" } else { "everything" }.to_owned());
     }
-    rows.into_iter().map(|row| [cell(&entry.name), cell(row + &claims)]).collect()
+    rows.into_iter().map(|row| [cell(&entry.name), cell(row + &limits)]).collect()
 }
 
 /// Formats a value or a list of them. A condition on a header is shown by its name.
@@ -175,8 +199,6 @@ const API_PATH: &str = "/v1/intentions";
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
     use crate::change::json::parsed;
 

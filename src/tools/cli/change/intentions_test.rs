@@ -34,6 +34,9 @@ pub(crate) struct TestArgs {
     /// Called service. Default: the service of the queried sidecar
     #[arg(long, value_name = "SERVICE")]
     to: Option<String>,
+    /// Called port. Default: that of the application
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    port: Option<u16>,
     /// Method of the request
     #[arg(long, default_value = "GET")]
     method: String,
@@ -80,6 +83,7 @@ pub(super) fn test(args: &TestArgs) -> Result<(), Failure> {
     let request = DryRunRequest {
         from: args.from.clone(),
         to: args.to.clone(),
+        port: args.port,
         method: args.method.clone(),
         path: args.path.clone(),
         headers: args.headers.clone(),
@@ -128,6 +132,8 @@ fn decision(outcome: DryRunOutcome) -> String {
         (None, "rule") => "by a rule in its file".to_owned(),
         (None, "default_action") => "because no rule matches".to_owned(),
         (None, "mtls") => "because a client certificate is required".to_owned(),
+        (None, "open_port") => "because no rule applies at this port".to_owned(),
+        (None, "passthrough_off") => "because only the port of the application is open".to_owned(),
         (None, "rules_unread") => "because the shared rules are not loaded yet".to_owned(),
         (None, _) => String::new(),
     };

@@ -164,7 +164,8 @@ fn explain(error: AdminError) -> Failure {
     let summary = outrigger_changes::refusal_summary(["no"].into_iter());
     match matches!(&error, AdminError::Rejected(409, detail) if detail.starts_with(&summary)) {
         true => Failure::from(error)
-            .with_hint("--force makes the change anyway; these sidecars then ignore the entry"),
+            .with_hint("--force makes the change anyway; these sidecars then ignore the entry, or if it is a rule that denies, deny \
+                 everything to its source"),
         false => error.into(),
     }
 }

@@ -130,7 +130,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static, B: SentBody> Client<S, B> {
         let framing = if is_chunked { Framing::Chunked(self.case) } else { Framing::Plain };
         let mut request = Request::new(OutgoingBody::new(body, framing, self.guard.inserts()));
         *request.method_mut() = head.method.clone();
-        *request.uri_mut() = head.uri.path_and_query().cloned().map(Into::into).unwrap_or_default();
+        *request.uri_mut() = match head.uri.scheme() {
+            // For a forward proxy.
+            Some(_) => head.uri.clone(),
+            None => head.uri.path_and_query().cloned().map(Into::into).unwrap_or_default(),
+        };
         if self.case == HeaderCase::Preserve {
             // They hold the original spelling.
             *request.extensions_mut() = head.extensions.clone();

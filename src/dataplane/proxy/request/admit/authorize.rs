@@ -17,7 +17,7 @@ use crate::{
         respond::reply::Reason,
     },
 };
-use outrigger_policy::authz::{Action, Decision, EnforcementMode, Policy, Request};
+use outrigger_policy::authz::{Action, Decision, EnforcementMode, Policy, Port, Request};
 use outrigger_snapshot::MeshSnapshot;
 use outrigger_telemetry::metrics::{AuthzAction, AuthzReason};
 use outrigger_types::{Claims, Direction, SpiffeId};
@@ -49,8 +49,9 @@ pub(crate) fn check(snapshot: &MeshSnapshot, request: &mut ClientRequest) -> Res
     }
     let samples = &downstream.worker.authz.samples;
     let sampler = downstream.decisions.sampler.get_or_init(|| samples.sampler(downstream.caller_id()));
+    let caller = || (downstream.caller_id(), downstream.port(&snapshot.inbound));
     if sampler.is_due(record.started) {
-        samples.take(sampler, downstream.caller_id(), Some((&head.method, head.uri.path())), record.started);
+        samples.take(sampler, caller(), Some((&head.method, head.uri.path())), record.started);
     }
     // Stored for another check if the rules change before the request ends.
     let sent = record.sent_headers.take();
@@ -58,20 +59,22 @@ pub(crate) fn check(snapshot: &MeshSnapshot, request: &mut ClientRequest) -> Res
     if policy.allows_all() {
         return Ok(());
     }
-    let request = rule_view(downstream.caller_id(), head, info, record.claims());
+    let request = rule_view(caller(), head, info, record.claims());
     let sent = record.permit.as_ref().and_then(|permit| permit.sent.as_deref());
-    enforce(policy, policy.decide_as_sent(&request, sent), AccessSubject::Request(head), record)
+    let decision = permit::decide(downstream, policy, &request, sent);
+    enforce(policy, decision, AccessSubject::Request(head), record)
 }
 
 /// The parts of a cleaned request that rules read.
 pub(crate) fn rule_view<'a>(
-    source: Option<&'a SpiffeId>,
+    (source, port): (Option<&'a SpiffeId>, Port),
     head: &'a Parts,
     info: &'a RequestInfo,
     claims: Option<&'a Claims>,
 ) -> Request<'a> {
     Request {
         source,
+        port,
         method: &head.method,
         path: head.uri.path(),
         headers: Some(&head.headers),
@@ -93,11 +96,12 @@ pub(crate) fn check_tunnel(snapshot: &MeshSnapshot, record: &mut RequestRecord) 
     if downstream.worker.authz.is_awaiting_rules(policy) {
         return Err(Reason::unavailable(RULES_UNREAD));
     }
-    downstream.worker.authz.samples.count_connection(downstream.caller_id(), record.started);
+    let port = downstream.port(&snapshot.inbound);
+    downstream.worker.authz.samples.count_connection(downstream.caller_id(), port, record.started);
     if policy.allows_all() {
         return Ok(());
     }
-    enforce(policy, policy.decide_connection(downstream.caller_id()), AccessSubject::Tunnel, record)
+    enforce(policy, policy.decide_connection(downstream.caller_id(), port), AccessSubject::Tunnel, record)
 }
 
 fn enforce(
@@ -148,8 +152,8 @@ mod tests {
     use crate::message::headers;
     use outrigger_policy::{
         authz::{
-            Action, EnforcementMode, Intentions, IntentionsParams, Permission, Policy, Request, RuleParams,
-            RuleSource, Scope,
+            Action, EnforcementMode, Intentions, IntentionsParams, Permission, Policy, Port, Request,
+            RuleParams, RuleSource, Scope,
         },
         route::PathPattern,
     };
@@ -163,11 +167,8 @@ mod tests {
             default_action: otherwise,
             roles: Vec::new(),
             rules: vec![RuleParams {
-                name: "admin".into(),
-                source: RuleSource::Anonymous,
-                action,
                 scope: Scope::Permissions([Permission { path, ..Permission::default() }].into()),
-                claims: Vec::new(),
+                ..RuleParams::unlimited("admin".into(), RuleSource::Anonymous, action)
             }],
         };
         Policy::compile(&Intentions::Configured(params), &TrustDomain::default())
@@ -243,7 +244,7 @@ mod tests {
             let headers = Some(&head.headers);
             let host = &http::HeaderValue::from_static("web");
             let method = &Method::GET;
-            let subject = Request { source: None, method, path, headers, host, upgrade: None, claims: None };
+            let subject = Request { source: None, port: Port::Socket, method, path, headers, host, upgrade: None, claims: None };
             let decide = |policy: Policy| policy.decide(&subject).action;
             if is_admin(path) {
                 prop_assert_eq!(decide(under_admin(Action::Deny, Action::Allow)), Action::Deny, "{} sent", path);

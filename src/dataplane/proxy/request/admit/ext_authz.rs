@@ -65,9 +65,15 @@ pub(crate) async fn check(
 ) -> Result<(), Box<Rejection>> {
     let is_inbound = request.record.downstream.side == Direction::Inbound;
     let Some(authz) = snapshot.inbound.ext_authz.as_ref().filter(|_| is_inbound) else { return Ok(()) };
-    let result = call_service(authz, request).await;
-    // Also if the service sends none of them: values from the client must not pass for its own.
+    let ClientRequest { head, info, record, .. } = &*request;
+    let caller = (record.downstream.caller_id(), record.downstream.port(&snapshot.inbound));
+    let result = match snapshot.inbound.authz.is_exempt(&authorize::rule_view(caller, head, info, None)) {
+        true => None,
+        false => Some(call_service(authz, request).await),
+    };
+    // Also if the service sends none of them, or is not asked: values from the client must not pass for its own.
     headers::remove_lookalikes(&mut request.head.headers, &authz.params.upstream_headers);
+    let Some(result) = result else { return Ok(()) };
     let denial = match result {
         Ok(ExtAuthzDecision::Allow(authz_headers)) => {
             authz.metrics.record_check(ExtAuthzResult::Allow);

@@ -15,7 +15,7 @@ use crate::{
     },
 };
 use outrigger_identity::jwt::{Refusal, Verified, Verifier};
-use outrigger_policy::cors::is_preflight;
+use outrigger_policy::{authz::Port, cors::is_preflight};
 use outrigger_snapshot::MeshSnapshot;
 use outrigger_types::{Direction, Flag, SpiffeId};
 
@@ -30,8 +30,8 @@ pub(crate) fn authenticate(snapshot: &MeshSnapshot, request: &mut ClientRequest)
     let verifier = snapshot.inbound.jwt.as_ref().filter(|_| downstream.side == Direction::Inbound);
     let Some(verifier) = verifier else { return Ok(()) };
     let now = downstream.worker.wall_at(record.started);
-    let is_exempt =
-        body.is_end_stream() && is_allowed_preflight(snapshot, downstream.caller_id(), head, info);
+    let caller = (downstream.caller_id(), downstream.port(&snapshot.inbound));
+    let is_exempt = body.is_end_stream() && is_allowed_preflight(snapshot, caller, head, info);
     record.verified = exchange_token(verifier, &mut head.headers, |token| {
         if is_exempt { Ok(None) } else { verifier.verify(token, now) }
     })?;
@@ -42,7 +42,7 @@ pub(crate) fn authenticate(snapshot: &MeshSnapshot, request: &mut ClientRequest)
 /// method, because many applications run the handler of a path for any method, and anybody can send such a request.
 pub(crate) fn is_allowed_preflight(
     snapshot: &MeshSnapshot,
-    caller: Option<&SpiffeId>,
+    caller: (Option<&SpiffeId>, Port),
     head: &Parts,
     info: &RequestInfo,
 ) -> bool {

@@ -28,20 +28,27 @@ const RATE_LIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy"
 /// # Errors
 /// The reason for the rejection.
 pub(crate) fn admit(snapshot: &MeshSnapshot, request: &mut ClientRequest) -> Result<(), Reason> {
-    let overloaded = |details| {
-        let status = StatusCode::SERVICE_UNAVAILABLE;
-        Reason::new(status, Flag::Overload, "http_request_denied", details)
-    };
+    admit_to_sidecar(request)?;
     let (downstream, priority) = (&request.record.downstream, request.info.priority);
-    let pressure = &downstream.worker.pressure;
-    pressure.check(&downstream.state, priority).map_err(overloaded)?;
-    let _listener =
-        pressure.try_acquire(downstream.side, downstream.limits.max_requests).map_err(overloaded)?;
     let limiter = snapshot.inbound.concurrency.as_ref().filter(|_| downstream.side == Direction::Inbound);
     let slot = limiter.map(|limiter| limiter.try_acquire(priority).ok_or_else(|| overloaded("concurrency")));
-    let admitted = &mut request.record.admitted;
-    (admitted.slot, admitted._listener) = (slot.transpose()?, _listener);
+    request.record.admitted.slot = slot.transpose()?;
     Ok(())
+}
+
+/// The part of [`admit`] that protects the sidecar itself.
+#[inline]
+pub(super) fn admit_to_sidecar(request: &mut ClientRequest) -> Result<(), Reason> {
+    let downstream = &request.record.downstream;
+    let pressure = &downstream.worker.pressure;
+    pressure.check(&downstream.state, request.info.priority).map_err(overloaded)?;
+    request.record.admitted._listener =
+        pressure.try_acquire(downstream.side, downstream.limits.max_requests).map_err(overloaded)?;
+    Ok(())
+}
+
+fn overloaded(details: &'static str) -> Reason {
+    Reason::new(StatusCode::SERVICE_UNAVAILABLE, Flag::Overload, "http_request_denied", details)
 }
 
 /// Counts the request towards the rate limits of its route.

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use http::request::Parts;
 
 use super::{client_request::ClientRequest, respond::rejection::Rejection};
+use crate::context::Carriage;
 use outrigger_policy::cors::is_preflight;
 use outrigger_rt::boxed;
 use outrigger_snapshot::{MeshSnapshot, Route};
@@ -73,6 +74,11 @@ pub(super) async fn admit(
     request: &mut ClientRequest,
 ) -> Result<(), Box<Rejection>> {
     let rejected = |reason| Rejection::for_route(route, reason);
+    if request.record.downstream.carriage == Carriage::ToProgram {
+        // Tokens, limits and external authorization are settings of the application.
+        authorize::check(snapshot, request).map_err(rejected)?;
+        return limits::admit_to_sidecar(request).map_err(rejected);
+    }
     for check in &Check::ALL {
         if !check.applies(snapshot, request.record.downstream.side, route, &request.head) {
             continue;

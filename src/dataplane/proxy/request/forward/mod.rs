@@ -160,6 +160,9 @@ fn into_upstream(
     let expects_continue = body.forward_expectation();
     let body = wrap_body(body, (route, retry), mirrors, &mut record);
     strip_extensions(&mut head.extensions, http1.header_case);
+    if let Some(form) = info.absolute_form {
+        form.restore(&mut head, &info.authority);
+    }
     let downstream = &record.downstream;
     let from_http2 = client_uses_http2(downstream, head.version, &info.hints);
     let outgoing = UpstreamRequest {

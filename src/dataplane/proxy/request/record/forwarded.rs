@@ -5,7 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use http::{HeaderMap, HeaderName, HeaderValue, uri::Authority};
 
-use crate::{context::Downstream, message::headers::remove_all};
+use crate::{
+    context::{Carriage, Downstream},
+    message::headers::remove_all,
+};
 use outrigger_policy::authz::is_header_alias;
 use outrigger_types::Direction;
 
@@ -93,7 +96,11 @@ fn parse_address(entry: &[u8]) -> Option<IpAddr> {
 /// entries are kept and this one is added last, unless a caller of the mesh has already set the header.
 pub(crate) fn set_for_redirected(downstream: &Downstream, headers: &mut HeaderMap) {
     let is_edge = downstream.limits.trusted_hops(downstream.side).is_some();
-    if downstream.side == Direction::Outbound || !downstream.limits.transparent || is_edge {
+    if downstream.side == Direction::Outbound
+        || !downstream.limits.transparent
+        || is_edge
+        || downstream.carriage == Carriage::ToProgram
+    {
         return;
     }
     // The caller's sidecar has the caller's address, unless it forwards a request from elsewhere.

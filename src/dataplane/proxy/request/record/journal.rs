@@ -7,6 +7,7 @@ use http::{HeaderMap, HeaderValue};
 
 use super::RequestRecord;
 use crate::{
+    context::Carriage,
     context::authz_state::{DEFAULT_RULE, rule_name},
     message::{deadline::Deadline, error::ProxyError},
     stream::observed,
@@ -174,6 +175,7 @@ impl RequestRecord {
     fn called_service<'a>(&'a self, snapshot: &'a MeshSnapshot) -> &'a str {
         let service = self.service.as_deref().unwrap_or_default();
         match (self.original_destination(), &snapshot.passthrough) {
+            _ if self.downstream.carriage == Carriage::ToProgram => &snapshot.inbound.cluster.params.name,
             (Some(called), Some(passthrough)) if service == observed::OUTSIDE => {
                 observed::called_service(passthrough.sidecars.in_front_of(called), called).0
             }

@@ -6,7 +6,7 @@ use std::{cell::Cell, rc::Rc, sync::Arc};
 use http::{HeaderMap, HeaderValue, Method, Uri, request::Parts};
 
 use crate::{
-    context::{Downstream, authz_state::AccessSubject},
+    context::{Carriage, Downstream, authz_state::AccessSubject},
     message::headers::RequestInfo,
     request::record::field_copy::FieldCopy,
 };
@@ -67,6 +67,7 @@ impl AuthorizedRequest {
         let headers = self.headers.to_headers();
         let request = Request {
             source: downstream.caller_id(),
+            port: downstream.port(&snapshot.inbound),
             method: &self.method,
             path: self.target.path(),
             headers: Some(&headers),
@@ -75,7 +76,7 @@ impl AuthorizedRequest {
             claims: self.verified.as_deref().map(|verified| &*verified.claims),
         };
         let subject = AccessSubject::InFlight { method: request.method, path: request.path };
-        enforce(downstream, policy, policy.decide_as_sent(&request, self.sent.as_deref()), subject)
+        enforce(downstream, policy, decide(downstream, policy, &request, self.sent.as_deref()), subject)
     }
 }
 
@@ -88,6 +89,21 @@ pub(crate) async fn wait_until_denied(downstream: &Downstream, permit: Option<&A
             return;
         }
         changed.await;
+    }
+}
+
+/// Applies the rules to a request on this connection. `sent` is as in [`Policy::decide_as_sent`].
+#[inline]
+pub(crate) fn decide(
+    downstream: &Downstream,
+    policy: &Policy,
+    request: &Request<'_>,
+    sent: Option<&HeaderMap>,
+) -> Decision {
+    match downstream.carriage {
+        // The application may take any line of the request for a command.
+        Carriage::ToBytes => policy.decide_connection(request.source, request.port),
+        Carriage::Listener | Carriage::AsSent | Carriage::ToProgram => policy.decide_as_sent(request, sent),
     }
 }
 

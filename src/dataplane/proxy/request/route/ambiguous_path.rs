@@ -4,7 +4,7 @@
 use http::request::Parts;
 
 use crate::{
-    context::intercepted::Intercepted,
+    context::{Carriage, intercepted::Intercepted},
     message::{
         error::Refused,
         headers::{self, RequestInfo},
@@ -41,7 +41,7 @@ fn is_read(snapshot: &MeshSnapshot, client: &Client<'_>, head: &Parts, info: &Re
     match client.side {
         Direction::Inbound => {
             client.only_probes
-                || snapshot.inbound.ext_authz.is_some()
+                || (snapshot.inbound.ext_authz.is_some() && client.carriage != Carriage::ToProgram)
                 || snapshot.inbound.authz.reads_path(client.id)
         }
         Direction::Outbound => {

@@ -6,6 +6,7 @@ pub(crate) mod called_port;
 mod discovery;
 pub(super) mod egress;
 pub(super) mod outside;
+mod passed_on;
 
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use super::{
     client_request::{ClientRequest, authority, view},
     respond::{rejection::Rejection, reply::Reason},
 };
-use crate::context::{Downstream, intercepted::Intercepted};
+use crate::context::{Carriage, Downstream, intercepted::Intercepted};
 use outrigger_rt::boxed;
 use outrigger_snapshot::{MeshSnapshot, Route};
 use outrigger_types::Direction;
@@ -35,6 +36,10 @@ pub(super) async fn find(
         found => boxed(|| settle(snapshot, found, request)).await?,
     };
     route.record_hit();
+    if passed_on::is_passed_on(snapshot, request) {
+        passed_on::count_round(snapshot, &route, request)
+            .map_err(|reason| Rejection::for_route(&route, reason))?;
+    }
     Ok(route)
 }
 
@@ -130,10 +135,17 @@ fn unrouted(snapshot: &MeshSnapshot, reason: Reason, request: &mut ClientRequest
 fn look_up(snapshot: &MeshSnapshot, request: &ClientRequest) -> Option<Arc<Route>> {
     let downstream = &request.record.downstream;
     if downstream.side == Direction::Inbound {
+        if downstream.carriage == Carriage::ToProgram {
+            return downstream.intercepted.as_ref()?.own_route().cloned();
+        }
         let has_port = !snapshot.inbound.has_all_ports || downstream.intercepted.is_some();
         return has_port.then(|| Arc::clone(&snapshot.inbound.route));
     }
-    by_name::route_on(downstream, snapshot, &request.head, &request.info)
+    let route = by_name::route_on(downstream, snapshot, &request.head, &request.info)?;
+    match &downstream.intercepted {
+        Some(called) if passed_on::means_address(snapshot, called, &route, request) => called.route(snapshot),
+        Some(_) | None => Some(route),
+    }
 }
 
 /// Counts a request that is about to be routed with `snapshot`, and stores it if it is sampled.

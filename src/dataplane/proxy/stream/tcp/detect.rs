@@ -1,17 +1,10 @@
 //! Distinguishes HTTP from other protocols by the first bytes of a connection. [`detect`] peeks at them on ports that
-//! accept both; [`HttpFilter`] checks bytes while they are forwarded to an application that must not get HTTP this way.
-//! [`first_sender`] determines which side sends them.
+//! accept both. [`first_sender`] determines which side sends them.
 
-use std::{
-    cell::Cell,
-    io,
-    pin::Pin,
-    task::{Context, Poll, ready},
-    time::Duration,
-};
+use std::{io, time::Duration};
 
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf},
+    io::{AsyncReadExt, Interest},
     net::TcpStream,
 };
 
@@ -82,7 +75,7 @@ impl HttpDetector {
     }
 
     /// Records that the server has sent data.
-    fn on_server_data(&mut self) {
+    pub(super) fn on_server_data(&mut self) {
         self.is_greeted |= self.state == State::Start;
     }
 
@@ -91,7 +84,13 @@ impl HttpDetector {
         bytes.iter().find_map(|byte| self.push_byte(*byte))
     }
 
-    fn push_byte(&mut self, byte: u8) -> Option<DetectedProtocol> {
+    /// Whether the HTTP that it has found starts like the preface of HTTP/2.
+    pub(super) fn is_preface(&self) -> bool {
+        self.is(b"PRI")
+    }
+
+    /// Like [`Self::push`], for one byte.
+    pub(super) fn push_byte(&mut self, byte: u8) -> Option<DetectedProtocol> {
         match (self.state, byte) {
             (State::Start, _) if is_blank(byte) => None,
             (State::Start | State::Method, _) if is_token(byte) => {
@@ -261,63 +260,10 @@ pub(crate) async fn first_sender(client: &TcpStream, endpoint: &mut Stream) -> F
     }
 }
 
-/// Rejects HTTP on a connection that is forwarded as bytes to an application that may support HTTP: there the request
-/// would bypass all HTTP checks.
-///
-/// No data is delayed until the protocol is known, because the client may wait for a response after any word. Data is
-/// forwarded immediately, and the connection is closed at the first read that makes it HTTP, without forwarding that
-/// read. The data before it is at most white space, a method and a target without the end of the line, which no server
-/// passes to its application. So no timeout is needed, either.
-pub(super) struct HttpFilter<'a, S> {
-    pub(super) stream: &'a mut S,
-    /// `None` if HTTP is permitted, or the protocol is known.
-    pub(super) detector: Option<HttpDetector>,
-    /// Whether the connection was closed because of HTTP.
-    pub(super) was_http: bool,
-    /// Set when any data is forwarded, in either direction.
-    pub(super) is_used: &'a Cell<bool>,
-}
-
-impl<S: AsyncRead + Unpin> AsyncRead for HttpFilter<'_, S> {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Self { stream, detector, was_http, is_used } = self.get_mut();
-        let before = buf.filled().len();
-        ready!(Pin::new(&mut **stream).poll_read(cx, buf))?;
-        is_used.set(true);
-        if let Some(protocol) = detector.as_mut().and_then(|detector| detector.push(&buf.filled()[before..]))
-        {
-            *detector = None;
-            *was_http = protocol == DetectedProtocol::Http;
-        }
-        if *was_http {
-            buf.set_filled(before);
-            return Poll::Ready(Err(io::ErrorKind::InvalidData.into()));
-        }
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for HttpFilter<'_, S> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let Self { stream, detector, is_used, .. } = self.get_mut();
-        is_used.set(true);
-        if let Some(detector) = detector.as_mut().filter(|_| !buf.is_empty()) {
-            detector.on_server_data();
-        }
-        Pin::new(&mut **stream).poll_write(cx, buf)
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.get_mut().stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.get_mut().stream).poll_shutdown(cx)
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::task::Poll;
+
     use super::*;
 
     #[test]

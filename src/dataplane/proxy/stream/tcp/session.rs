@@ -8,8 +8,11 @@ use http::{HeaderMap, Method};
 use tokio::{net::TcpStream, sync::Notify};
 
 use super::{
-    detect::{DetectedProtocol, FirstSender, HttpDetector, HttpFilter, detect, first_sender},
+    detect::{DetectedProtocol, FirstSender, detect, first_sender},
+    filter::HttpFilter,
+    opening::{Opening, Start},
     relay::{Flow, RelayError, relay},
+    screen::{Forbidden, Screen},
 };
 use crate::{
     context::{Origin, Worker, intercepted::ServerFirstDestinations, security::Caller},
@@ -57,6 +60,8 @@ pub(crate) struct Arrival<'a> {
     /// Name of the listener.
     pub(crate) listener: &'a str,
     pub(crate) origin: Origin,
+    /// The port of a pod that it goes to. That of `origin` may be a claim in a PROXY header.
+    pub(crate) called_port: Option<u16>,
     /// Verified caller, if there is one.
     pub(crate) caller: Option<&'a Caller>,
     /// Server name from the client; empty if it was not read or not sent.
@@ -69,8 +74,8 @@ pub(crate) struct Arrival<'a> {
     pub(crate) early_data: &'a [u8],
     /// Idle timeout.
     pub(crate) idle_timeout: Duration,
-    /// Recognises HTTP if the client must not send it.
-    pub(crate) http_detector: Option<HttpDetector>,
+    /// What the client must not send as bytes.
+    pub(crate) forbidden: Option<Forbidden>,
     /// Notified when the connection must close, if its caller can lose authorization.
     pub(crate) abort: Option<&'a Notify>,
     /// Whether the client has sent nothing yet, so that it may still send HTTP.
@@ -93,6 +98,8 @@ struct Record<'a> {
     result: Option<TcpResult>,
     /// Why connecting to an endpoint failed.
     reason: &'static str,
+    /// The start of its first request, if it has turned out to be HTTP after that was read.
+    received: Vec<u8>,
     _open: GaugeGuard,
 }
 
@@ -109,6 +116,7 @@ impl<'a> Record<'a> {
             down: Flow::new(metrics.sent()),
             result: Some(result),
             reason: "",
+            received: Vec::new(),
             _open: GaugeGuard::new(metrics.open()),
         }
     }
@@ -181,15 +189,15 @@ pub(crate) fn refuse(worker: &Rc<Worker>, arrival: Arrival<'_>, metrics: &TcpMet
 }
 
 /// Serves one accepted connection until it closes. `cluster` is `None` if there is no matching service. If the future
-/// is dropped, the connection is reset, so that neither side takes its data for complete. Returns the connection if the
-/// client was silent and then sent HTTP before the server sent anything.
+/// is dropped, the connection is reset, so that neither side takes its data for complete. Returns the connection, and what
+/// was read from it, if the client has sent HTTP before the server sent anything.
 pub(crate) async fn serve(
     worker: &Rc<Worker>,
     arrival: Arrival<'_>,
     mut stream: Stream,
     cluster: Option<Arc<Cluster>>,
     metrics: &TcpMetrics,
-) -> Option<Stream> {
+) -> Option<(Stream, Vec<u8>)> {
     // Default result if the connection is dropped.
     let mut record = Record::new(worker, arrival, metrics, TcpResult::Draining);
     record.service = cluster;
@@ -197,10 +205,10 @@ pub(crate) async fn serve(
     record.result = forward(&mut record, client.stream).await;
     client.is_orderly = record.result.is_none_or(is_orderly);
     drop(client);
-    let is_http = record.result.is_none();
+    let (is_http, received) = (record.result.is_none(), std::mem::take(&mut record.received));
     // Logged before the client sees the end.
     drop(record);
-    is_http.then_some(stream)
+    is_http.then_some((stream, received))
 }
 
 /// Whether the client may take what it has received for complete.
@@ -281,24 +289,60 @@ async fn forward(record: &mut Record<'_>, client: &mut Stream) -> Option<TcpResu
         return Some(TcpResult::UpstreamReset);
     }
     record.up.prepend(arrival.early_data);
-    let flows = (&mut record.up, &mut record.down);
-    let is_used = Cell::new(false);
-    let detector = arrival.http_detector;
-    let stream = &mut Tethered::accepted(client);
-    let mut filtered = HttpFilter { stream, detector, was_http: false, is_used: &is_used };
     let line = worker.pools.for_endpoint(admission.endpoint(), &cluster).lifeline();
-    let mut tethered = Tethered::new(&mut *endpoint.stream, line);
+    let result = copy(record, client, Tethered::new(&mut *endpoint.stream, line), generation).await;
+    endpoint.is_orderly = result.is_none_or(is_orderly);
+    result
+}
+
+/// Continues [`forward`] when both sides are connected.
+async fn copy(
+    record: &mut Record<'_>,
+    client: &mut Stream,
+    mut endpoint: Tethered<&mut Stream>,
+    generation: u32,
+) -> Option<TcpResult> {
+    let Record { worker, arrival, .. } = *record;
+    let (mut client, mut screen) = (Tethered::accepted(client), arrival.forbidden.map(Screen::new));
+    let is_used = Cell::new(false);
+    if let Some(screen) =
+        screen.as_mut().filter(|one| one.forbidden() == Forbidden::Requests && !arrival.is_silent)
+    {
+        let limits = worker.limits.load();
+        let reading = Box::pin(Opening::read(&mut client, Some(&mut endpoint), &limits));
+        let mut opening = tokio::select! {
+            biased;
+            read = tokio::time::timeout(arrival.idle_timeout, reading) => match read.unwrap_or(Err(RelayError::Idle)) {
+                Ok(opening) => opening,
+                Err(error) => return Some(result_of(Err(error), false, record)),
+            },
+            () = worker.wait_to_close_unused(arrival.direction) => return Some(TcpResult::Closed),
+            () = wait_until_denied(worker, generation, &arrival) => return Some(TcpResult::Denied),
+        };
+        // The fields of a CONNECT reach the application as they are, and must not pass for those of a token or an authorizer.
+        let has_own_fields = || !worker.snapshot.peek().inbound.route.reserved_headers.is_empty();
+        if opening.start() == Start::Request || (opening.start() == Start::Tunnel && has_own_fields()) {
+            record.received = opening.client;
+            return None;
+        }
+        if !opening.pass(screen, arrival.caller) {
+            return Some(TcpResult::Http);
+        }
+        record.up.prepend(&opening.client);
+        record.down.prepend(&opening.server);
+        is_used.set(true);
+    }
+    let flows = (&mut record.up, &mut record.down);
+    let mut filtered = HttpFilter { stream: &mut client, screen, was_http: false, is_used: &is_used };
     let copied = tokio::select! {
         biased;
-        copied = relay(&mut filtered, &mut tethered, flows, arrival.idle_timeout, &worker.clock) => copied,
+        copied = relay(&mut filtered, &mut endpoint, flows, arrival.idle_timeout, &worker.clock) => copied,
         () = count_once_used(worker, arrival.direction, &is_used) => Ok(()),
         () = drained_unused(worker, arrival.direction, &is_used) => Ok(()),
         () = wait_until_denied(worker, generation, &arrival) => return Some(TcpResult::Denied),
     };
-    drop(tethered);
-    let result = result_of(copied, filtered.was_http, record);
-    endpoint.is_orderly = is_orderly(result);
-    Some(result)
+    drop(endpoint);
+    Some(result_of(copied, filtered.was_http, record))
 }
 
 /// Takes a slot if `cluster` is the local application and has a limit. A sidecar that waits for the result of the connection is
@@ -328,10 +372,7 @@ async fn take_slot(
         }
     };
     let room = pool::make_room(cluster).await;
-    let rules = &worker.snapshot.peek().inbound.authz;
-    if generation != worker.policy_changes.generation.get()
-        && !worker.authz.may_connect(rules, caller.map(|caller| &caller.id))
-    {
+    if generation != worker.policy_changes.generation.get() && !may_connect(worker, arrival) {
         return Err(failure(TcpResult::Denied));
     }
     Ok(Some((room, slot)))
@@ -442,9 +483,14 @@ async fn count_once_used(worker: &Worker, side: Direction, is_used: &Cell<bool>)
 /// Completes when the caller of an inbound connection is no longer authorized.
 async fn wait_until_denied(worker: &Worker, generation: u32, arrival: &Arrival<'_>) {
     let Some(abort) = arrival.abort else { return std::future::pending().await };
-    let caller = arrival.caller.map(|caller| &caller.id);
-    let is_allowed = || worker.authz.may_connect(&worker.snapshot.load().inbound.authz, caller);
-    worker.policy_changes.wait_until_denied(generation, is_allowed, abort).await;
+    worker.policy_changes.wait_until_denied(generation, || may_connect(worker, arrival), abort).await;
+}
+
+/// Whether the current rules allow an inbound connection to the application. Counts and logs the decision.
+pub(crate) fn may_connect(worker: &Worker, arrival: &Arrival<'_>) -> bool {
+    let application = &worker.snapshot.load().inbound;
+    let port = application.port_for(arrival.called_port);
+    worker.authz.may_connect(&application.authz, arrival.caller.map(|caller| &caller.id), port)
 }
 
 /// Returns both addresses of the client's connection.

@@ -645,7 +645,14 @@ async fn connect(endpoint: &Endpoint, limit: Duration) -> Result<Stream, DialErr
         (Some(&OnBehalfOf::Program { client, source }), &EndpointAddress::Tcp(destination)) => {
             return prepared::take_or_dial((client, source), destination, limit).await;
         }
-        (Some(OnBehalfOf::Program { .. }) | None, _) => {}
+        (Some(&OnBehalfOf::Member { peer, called }), &EndpointAddress::Tcp(destination)) => {
+            if let Some(stream) = prepared::take(&prepared::Key::Direct { client: peer, destination }) {
+                return Ok(stream);
+            }
+            let caller = called.map(|called| (peer.ip().to_canonical(), called));
+            return Box::pin(super::program::dial(destination, caller, limit)).await;
+        }
+        (Some(OnBehalfOf::Program { .. } | OnBehalfOf::Member { .. }) | None, _) => {}
     }
     match &endpoint.alternate {
         None if endpoint.serves_external_clients => dial_as_remote(&endpoint.address, limit).await,

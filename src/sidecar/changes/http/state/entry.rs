@@ -77,7 +77,7 @@ fn lost_conditions(request: &EntryRequest, stored: &Bytes) -> Option<String> {
         RecordKind::from_key(request.key.as_str()).filter(|(kind, _)| *kind == RecordKind::Intention)?;
     let [old, new] =
         [stored, request.text.as_ref()?].map(|text| Record::new(kind, name.into(), text.clone()).keys());
-    let lost: Vec<&str> = [&["permissions", "role"][..], &["claims"]]
+    let lost: Vec<&str> = [&["permissions", "role"][..], &["claims"], &["ports"], &["except"]]
         .into_iter()
         .filter(|keys| !new.iter().any(|key| keys.contains(&key.as_str())))
         .filter_map(|keys| old.iter().map(String::as_str).find(|key| keys.contains(key)))

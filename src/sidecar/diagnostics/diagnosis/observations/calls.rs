@@ -116,6 +116,8 @@ observed! {
         requests: u32,
         /// Whether other requests of this caller are allowed.
         is_partial: bool,
+        /// Whether the rules name ports, so that advice must not open all of them.
+        is_by_port: bool,
     }
 
     /// The list of allowed hosts.

@@ -89,19 +89,21 @@ fn capture(gap: CaptureGap) -> Option<String> {
     }
 }
 
-/// How to let `caller` reach `own`.
-pub(crate) fn how_to_allow(barrier: &Barrier, caller: &str, own: &str) -> String {
-    let allow = format!("outrigger intentions allow {caller} --to {own}");
+/// How to let `caller` reach `own` at `ports`, or at all if there are none.
+pub(crate) fn how_to_allow(barrier: &Barrier, caller: &str, own: &str, ports: &[u16]) -> String {
+    let options: String = ports.iter().flat_map(|port| [" --port ".to_owned(), port.to_string()]).collect();
+    let key = if ports.is_empty() { String::new() } else { format!(", ports: {ports:?}") };
+    let allow = format!("outrigger intentions allow {caller} --to {own}{options}");
     let whom = if caller == ANONYMOUS { "every client without a sidecar" } else { "this caller" };
     match barrier {
         Barrier::NoSharedRule => format!("`{allow}` allows {whom}"),
         Barrier::NoPodRule => format!(
-            "to allow {whom}, add `{{ source: {caller}, destination: {own}, action: allow }}` to `intentions` in a \
+            "to allow {whom}, add `{{ source: {caller}, destination: {own}, action: allow{key} }}` to `intentions` in a \
              ConfigMap with the label `outrigger.dev/rules`"
         ),
         Barrier::NoFileRule => {
             format!(
-                "to allow {whom}, add `{{ source: {caller}, action: allow }}` to `intentions.rules` of {own}"
+                "to allow {whom}, add `{{ source: {caller}, action: allow{key} }}` to `intentions.rules` of {own}"
             )
         }
         Barrier::SharedRule { name, default_denies } => {
@@ -112,7 +114,8 @@ pub(crate) fn how_to_allow(barrier: &Barrier, caller: &str, own: &str) -> String
             )
         }
         Barrier::FileRule => {
-            format!("remove the rule; `outrigger intentions test --from {caller} --to {own}` names it")
+            let port = ports.first().map(|port| format!(" --port {port}")).unwrap_or_default();
+            format!("remove the rule; `outrigger intentions test --from {caller} --to {own}{port}` names it")
         }
         Barrier::Passthrough => format!("set it to `true` for {own}, and restart the sidecar"),
         Barrier::RequestChecks => format!("remove `intentions.ext_authz` and the required JWT of {own}"),
@@ -195,7 +198,10 @@ fn specific(finding: &Finding<'_>, view: View) -> Option<String> {
         Fact::Denial(denied) if denied.is_partial && denied.barrier != Barrier::ExternalAuthorization => {
             "compare the requests in `outrigger tap --recent --status 403` with the permissions in `outrigger intentions ls`"
         }
-        Fact::Denial(denied) => &how_to_allow(&denied.barrier, &denied.caller, finding.service),
+        Fact::Denial(denied) => {
+            let ports = if denied.is_by_port { &denied.ports[..] } else { &[] };
+            &how_to_allow(&denied.barrier, &denied.caller, finding.service, ports)
+        }
         Fact::Client(client) if process.is_pod => &format!(
             "if it should get in, exempt the port with the annotation `outrigger.dev/skip-inbound: \"{}\"`",
             client.port

@@ -31,7 +31,7 @@ export function accessPage(own) {
     const legend = h(
       "div.legend",
       {},
-      "Select a decision for its rules. “Partly” depends on the request. Only operators see the names of rules in other services' files.",
+      "Select a decision for its rules. “Partly” depends on the request or the port. Only operators see the names of rules in other services' files.",
     );
     return [
       unanswered(access.unanswered),
@@ -54,7 +54,7 @@ function callerName(from) {
 function decision({ callers, default_action }, caller) {
   return (
     callers.find(({ from }) => from === caller) ??
-    callers.find(({ from }) => from === "*") ?? { access: default_action, rules: [] }
+    callers.find(({ from }) => from === "*") ?? { access: default_action, rules: [], ports: [], excepted_by: [] }
   );
 }
 
@@ -153,7 +153,9 @@ function rulePanel(all, from, to, hasStore) {
     groups.map((group) =>
       facts({
         Decision: stateBadge(group.access),
+        ...Object.fromEntries((group.ports ?? []).map(({ port, access }) => [`Port ${port}`, stateBadge(access)])),
         Rules: group.rules.join(", "),
+        "Exception in": group.excepted_by?.join(", "),
         Default: group.default_action,
         At: names(group.nodes),
       }),

@@ -8,7 +8,7 @@ use crate::{
     status::denial::Rules,
 };
 use outrigger_journal::{CONNECTION_MEMORY, DeniedHost, HostDenial, RejectedClient};
-use outrigger_policy::egress::Egress;
+use outrigger_policy::{authz::Port, egress::Egress};
 use outrigger_process::changes::Topic;
 use outrigger_types::Direction;
 
@@ -32,11 +32,12 @@ impl Collector<'_> {
             let ends = row.ends();
             let caller = ends.call().ends("").0;
             let is_application = inbound.port().is_none_or(|port| port == ends.port);
+            let (id, port) = (rules.identity(caller), inbound.port_at(ends.port));
             let barrier = match reason {
                 // A client that may send requests may have connected before it had one.
-                _ if is_application && inbound.allows_only_http(rules.identity(caller).as_ref()) => continue,
-                BY_RULES if is_application && !inbound.allows_raw_tcp() => Barrier::RequestChecks,
-                BY_RULES => rules.denial(caller).unwrap_or(Barrier::Lifted),
+                _ if is_application && inbound.allows_only_http(id.as_ref(), port) => continue,
+                BY_RULES if is_application && !inbound.allows_raw_tcp(id.as_ref()) => Barrier::RequestChecks,
+                BY_RULES => rules.denial(caller, port).unwrap_or(Barrier::Lifted),
                 _ if ends.is_mutual => Barrier::Passthrough,
                 // Anybody can knock at a closed port.
                 _ => continue,
@@ -51,13 +52,15 @@ impl Collector<'_> {
         }
         let requests = self.history.failures.all().filter(|group| group.is_inbound && !group.is_tcp);
         for group in requests.filter(|group| group.is_denial() && group.count > 0) {
-            let may_call = inbound.authz.may_allow_requests(rules.identity(&group.peer).as_ref());
+            let port = inbound.port_for(None);
+            let may_call =
+                inbound.authz.may_allow_requests(rules.identity(&group.peer).as_ref(), Port::Undecided);
             let mut changes =
                 self.running.changes.iter().filter(|change| change.topics.contains(&Topic::Access));
             let has_changed = changes.any(|change| change.at + 1 >= group.last && change.at > group.first);
             let barrier = match (&*group.reason, &*group.rule) {
                 ("ext_authz", _) => Barrier::ExternalAuthorization,
-                _ if !may_call => rules.denial(&group.peer).unwrap_or(Barrier::Lifted),
+                _ if !may_call => rules.denial(&group.peer, port).unwrap_or(Barrier::Lifted),
                 _ if has_changed => Barrier::Lifted,
                 (_, "default_action" | "") => rules.no_rule(),
                 (_, name) => rules.rule(name),
@@ -70,8 +73,12 @@ impl Collector<'_> {
                 ..DeniedCaller::default()
             });
         }
-        let named =
-            callers.into_iter().map(|(caller, denied)| DeniedCaller { caller: caller.into(), ..denied });
+        let is_by_port = !inbound.authz.ports().is_empty();
+        let named = callers.into_iter().map(|(caller, denied)| DeniedCaller {
+            caller: caller.into(),
+            is_by_port,
+            ..denied
+        });
         named.take(MAX_ITEMS).collect()
     }
 
