@@ -12,8 +12,8 @@ use outrigger::{
                 Direction, DropReason, Keyring, OVERHEAD, Opener, Sealer, StreamPosition, open_message,
                 seal_message,
             },
-            machine::{Machine, Output, Setup},
-            message::{self, SyncReply, SyncRequest},
+            machine::{Answer, Machine, Output, Setup},
+            message::{self, MemberInfo, SyncReply, SyncRequest},
             packet::{self, FullState, MAX_MEMBERS, MemberDigest, SwimState},
             tuning::{MAX_PACKET, Tuning},
         },
@@ -78,7 +78,8 @@ fn member_with_two_peers(now: Mono) -> Machine {
             incarnation: 0,
             standing: SwimState::Alive,
         };
-        machine.record_verified(&digest, peer.own_record().clone(), now);
+        let info = MemberInfo { seen: digest, record: peer.own_record().clone() };
+        machine.believe(Answer { info, service: None, peer: Some(address(other).ip()) }, now);
     }
     machine
 }
@@ -229,7 +230,8 @@ pub(crate) fn gossip_message(input: &[u8]) {
         )
         | Err(_) => return,
     };
-    machine.record_verified(&from.seen, from.record, now);
+    let peer = Some(from.seen.address.ip());
+    machine.believe(Answer { info: from, service: None, peer }, now);
     for _ in 0..STEPS {
         let Some(due) = machine.next_deadline() else { break };
         now = now.max(due);

@@ -124,7 +124,8 @@ impl Machine {
         view.hold_addresses(self.roster.addresses.all());
     }
 
-    fn believe(&mut self, Answer { info: MemberInfo { seen, record }, peer, .. }: Answer, now: Mono) {
+    /// Records a member whose description was checked: it is alive, and these are its own facts.
+    pub fn believe(&mut self, Answer { info: MemberInfo { seen, record }, peer, .. }: Answer, now: Mono) {
         self.roster.confirm(seen.address, &record, now);
         if let Some(peer) = peer {
             self.roster.locate(seen.id, peer);
