@@ -534,7 +534,8 @@ mtls:
   # that have no certificate, such as those of the kubelet or a load balancer. Use `/grpc.health.v1.Health/Check` for gRPC
   probes: []
   # With `transparent` and `strict`: local ports, besides that of the application, that accept callers without a
-  # certificate, for example `[9090]`. All other ports are closed to them
+  # certificate, for example `[9090]`. All other ports are closed to them. Listing the port of the application says that callers
+  # may bypass the sidecar, and ends the warning `application-exposed`
   open_ports: []
   ca: # Where the sidecar gets its certificate.     restart
     # `files` reads `cert_file`, `key_file`, `ca_file` and `crl_file` every second, and applies them only if all are valid.

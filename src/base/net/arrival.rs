@@ -38,7 +38,7 @@ impl Arrival {
         (interface != route::LOOPBACK_INDEX).then(|| Self { ttl: filters.ttl_of(interface), interface })
     }
 
-    /// Notes whether the SYN with this TTL got an answer. A machine with a firewall drops one that no filter has moved.
+    /// Notes whether the SYN with this TTL got an answer. The rules drop one that no filter has moved.
     pub fn record(self, is_answered: bool) {
         if !is_answered {
             UNANSWERED.store(self.interface, Relaxed);
@@ -46,6 +46,10 @@ impl Arrival {
             UNANSWERED.store(0, Relaxed);
         }
     }
+}
+
+pub(super) fn ttl_of(interface: u32) -> u8 {
+    FILTERS.load().ttl_of(interface)
 }
 
 /// Reads the filters again. Returns the index of an interface whose callers lose connections for lack of one.

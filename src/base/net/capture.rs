@@ -1,6 +1,8 @@
 //! The two files through which a sidecar and `outrigger iptables` agree on the destinations to capture (ADR 0014). The sidecar
 //! knows the members but may not change the firewall, so it writes a [`Request`]. The command answers with [`Applied`].
 
+pub mod report;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
@@ -41,6 +43,9 @@ pub struct Request {
     pub scope: Scope,
     /// When the addresses that no known member has leave the scope, in seconds since 1970.
     pub expiring: BTreeMap<IpAddr, u64>,
+    /// The addresses of members that reject plaintext, each with the ports that are exempt besides the usual ones.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub strict: BTreeMap<IpAddr, Vec<u16>>,
 }
 
 /// What the firewall's rules capture.
@@ -50,18 +55,23 @@ pub struct Applied {
     pub scope: Scope,
     /// How the machine's own firewall treats them.
     pub output_filter: OutputFilter,
+    /// The local ports that are not redirected, besides those that never are. `None` if no short list can say that.
+    #[serde(default)]
+    pub open_ports: Option<Vec<u16>>,
+    /// When the call of a container to a member was last stopped, in seconds since 1970.
+    #[serde(default)]
+    pub container_stopped_at: Option<u64>,
 }
 
 /// The machine's own rules for outbound connections. They see a captured one as a connection to the outbound listener.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OutputFilter {
-    /// There are none, or one of them names the port of that listener.
+    /// No test has found that they block it, or they began to while all destinations were captured.
     #[default]
+    #[serde(alias = "bypassed")]
     Compatible,
-    /// They reject some connections, and may miss those that are captured.
-    Bypassed,
-    /// They reject all that they do not list, and so those that are captured.
+    /// They have blocked a test call. To capture further destinations would cut the machine off from them.
     Blocking,
 }
 

@@ -39,14 +39,14 @@ pub use knock::knock;
 pub use links::{Link, LinkMonitor};
 pub use listen::{BindError, bind, bind_other_family, bind_overlapping, probe};
 pub use local_ip::{
-    advertised_address, further_addresses, is_absent_ip, is_local_ip, local_addresses, obvious_ip,
-    outward_addresses, own_ip, routable_address, source_towards,
+    BRIDGES, advertised_address, exposed_at, further_addresses, is_absent_ip, is_bridge, is_local_ip,
+    local_addresses, obvious_ip, outward_addresses, own_ip, routable_address, source_towards,
 };
 pub use original::{canonical, local_address, original_destination, redirects_virtual_addresses};
 pub use read_ahead::{BULK_IO_SIZE, ReadAhead};
 pub use route::arrival_filters;
 pub use sock_diag::{SockDiag, SocketOwner};
-pub use source::{SourceProblem, dial_as_caller, is_closed_for, source_problem};
+pub use source::{SourceProblem, answers_member, dial_as_caller, is_closed_for, source_problem};
 pub use stream::{Stream, has_peer_closed};
 pub use syn_gate::{HeldSyn, SynGate};
 pub use unix::{SocketFile, UnixError, bind_unix};

@@ -11,7 +11,7 @@ const ROUTE_PROBE_V6: SocketAddr =
     SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)), 9);
 
 /// Bridges for containers and virtual machines, by the start of their names. Many machines have the same addresses there.
-const BRIDGES: [&str; 8] = ["docker", "br-", "podman", "cni", "virbr", "lxcbr", "lxdbr", "kube-ipvs"];
+pub const BRIDGES: [&str; 8] = ["docker", "br-", "podman", "cni", "virbr", "lxcbr", "lxdbr", "kube-ipvs"];
 
 /// Returns the addresses of this machine that others may reach, sorted, IPv4 first: neither loopback nor link-local.
 /// Interfaces without a link, such as an unused bridge, count only if there is no other.
@@ -69,6 +69,15 @@ pub fn further_addresses(own: IpAddr) -> impl Iterator<Item = IpAddr> {
     all.retain(|one| is_main(one) || (main.is_some() && is_called(device(one))));
     all.sort_by_key(|one| (one.ip().is_ipv6(), !is_main(one)));
     all.into_iter().map(|one| one.ip()).filter(move |ip| *ip != own && is_routable(ip) && is_local_ip(*ip))
+}
+
+/// Returns an address at which other machines can call the server of this machine at `server`, unless a firewall stops them. `None`
+/// also if the kernel does not tell who listens.
+pub fn exposed_at(server: SocketAddr) -> Option<SocketAddr> {
+    let kernel = super::SockDiag::new().ok()?;
+    let is_here = server.ip().is_loopback() || server.ip().is_unspecified() || is_local_ip(server.ip());
+    let mut addresses = outward_addresses().into_iter().map(|ip| SocketAddr::new(ip, server.port()));
+    addresses.find(|address| is_here && kernel.has_listener(*address) == Some(true))
 }
 
 /// Whether `ip` is a non-loopback address of this machine. Asks the kernel, which takes a few microseconds.
@@ -133,7 +142,8 @@ fn sorted_addresses(interfaces: &[Interface]) -> Vec<IpAddr> {
     addresses
 }
 
-fn is_bridge(name: &str) -> bool {
+/// Whether the interface `name` is one of [`BRIDGES`].
+pub fn is_bridge(name: &str) -> bool {
     BRIDGES.iter().any(|start| name.starts_with(start))
 }
 

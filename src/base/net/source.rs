@@ -16,7 +16,7 @@ use super::{
     DialError, Stream, arrival,
     dial::{Source, connect_from_ports, with_timeout},
     local_ip::{is_local_ip, is_routable, local_addresses},
-    original_destination, sock_diag,
+    original_destination, route, sock_diag,
 };
 use outrigger_rt::clock;
 use outrigger_types::{EndpointAddress, Mono, preserve_source::TEST_ADDRESS_V6};
@@ -124,6 +124,36 @@ pub async fn is_closed_for(caller: IpAddr, called: SocketAddr) -> bool {
             sock_diag::SockDiag::new().is_ok_and(|kernel| kernel.has_listener(called) == Some(true))
         }
         Err(_) => true,
+    }
+}
+
+/// Whether the server at `configured` answers the connection that the sidecar would open for a member who has called this machine
+/// at `called`. `interface` is where that member arrives, for a port that is not the application's. `None` if it cannot be
+/// tried. The server normally notices nothing. Cancel-safe.
+///
+/// The server can answer only an address to which this machine has a route. Without a default route, one of `members` stands in for
+/// the address of tests.
+pub async fn answers_member(
+    members: &[IpAddr],
+    configured: SocketAddr,
+    called: IpAddr,
+    interface: Option<u32>,
+) -> Option<bool> {
+    let is_remote = |ip: &IpAddr| {
+        ip.is_ipv4() == called.is_ipv4()
+            && route::interface_towards(called, *ip).is_some_and(|index| index != route::LOOPBACK_INDEX)
+    };
+    let caller =
+        [TEST_ADDRESS_V4.into(), TEST_ADDRESS_V6.into()].iter().chain(members).copied().find(is_remote)?;
+    let server = server_address(configured, called).filter(|server| server.is_ipv4() == called.is_ipv4())?;
+    if missing_part(caller).is_some() || test(caller, server.ip()).await != Some(Test::Passed) {
+        return None;
+    }
+    let source = Source { ttl: interface.map(arrival::ttl_of), only_knocks: true, ..Source::foreign(caller) };
+    match with_timeout(KNOCK_TIMEOUT, || connect_from_ports(source, CALLER_PORTS, server)).await {
+        Ok(_) => Some(true),
+        Err(DialError::TimedOut(_)) => Some(false),
+        Err(DialError::Refused(_)) => None,
     }
 }
 

@@ -72,6 +72,19 @@ impl Syn {
         })
     }
 
+    /// A SYN without options.
+    pub fn new(source: SocketAddr, destination: SocketAddr, sequence: u32) -> Self {
+        let rest = [0, 0, 0, 0, 0x50, FLAG_SYN, 0xff, 0xff, 0, 0, 0, 0].to_vec();
+        Self { source, destination, sequence, rest }
+    }
+
+    /// Returns the reset with which its sender gives the connection up.
+    pub fn abort(&self) -> Vec<u8> {
+        const FLAG_RST: u8 = 4;
+        let rest = [0, 0, 0, 0, 0x50, FLAG_RST, 0, 0, 0, 0, 0, 0];
+        tcp_packet(self.source, self.destination, self.sequence.wrapping_add(1), &rest)
+    }
+
     /// Returns it as an IP packet.
     pub fn packet(&self) -> Vec<u8> {
         tcp_packet(self.source, self.destination, self.sequence, &self.rest)

@@ -28,6 +28,9 @@ text_enum! {
     }
 }
 
+/// The word before [`AnnouncedPorts::unguarded`].
+const UNGUARDED: &str = " but";
+
 /// The value of the tag `outrigger.ports`. Callers ask a sidecar again what it accepts whenever this changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AnnouncedPorts {
@@ -37,6 +40,9 @@ pub struct AnnouncedPorts {
     pub application: u16,
     /// Listeners for other machines that the facts of a member do not have.
     pub listeners: Vec<u16>,
+    /// The only ports of its machine that may take plaintext, besides `mtls.open_ports` and those that are never redirected. `None` if
+    /// there may be others. Unlike open ports, they are no reason for a sidecar to send plaintext.
+    pub unguarded: Option<Vec<u16>>,
 }
 
 impl AnnouncedPorts {
@@ -49,6 +55,9 @@ impl AnnouncedPorts {
             redirection,
             application,
             listeners: words.map_while(|port| port.parse().ok()).collect(),
+            unguarded: tag
+                .split_once(UNGUARDED)
+                .map(|(_, rest)| rest.split_whitespace().map_while(|port| port.parse().ok()).collect()),
         })
     }
 }
@@ -56,7 +65,11 @@ impl AnnouncedPorts {
 impl fmt::Display for AnnouncedPorts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.redirection.as_str(), self.application)?;
-        self.listeners.iter().try_for_each(|port| write!(f, " {port}"))
+        self.listeners.iter().try_for_each(|port| write!(f, " {port}"))?;
+        // Release 0.5 stops reading at this word.
+        let Some(unguarded) = &self.unguarded else { return Ok(()) };
+        f.write_str(UNGUARDED)?;
+        unguarded.iter().try_for_each(|port| write!(f, " {port}"))
     }
 }
 
@@ -70,9 +83,14 @@ mod tests {
             redirection: Redirection::Nothing,
             application: 9090,
             listeners: vec![15120, 15117],
+            unguarded: None,
         };
         assert_eq!(ports.to_string(), "none 9090 15120 15117");
-        assert_eq!(AnnouncedPorts::parse(&ports.to_string()), Some(ports));
+        assert_eq!(AnnouncedPorts::parse(&ports.to_string()), Some(ports.clone()));
+        for unguarded in [vec![], vec![53, 8080]] {
+            let ports = AnnouncedPorts { unguarded: Some(unguarded), ..ports.clone() };
+            assert_eq!(AnnouncedPorts::parse(&format!("{ports} open 9100")), Some(ports));
+        }
         for text in ["", "all", "all 65536", "some 80"] {
             assert_eq!(AnnouncedPorts::parse(text), None, "{text}");
         }

@@ -1,7 +1,7 @@
 //! Tells `outrigger iptables watch` which destinations to capture, and finds out whether it has done so (ADR 0014).
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io,
     net::IpAddr,
     path::{Path, PathBuf},
@@ -15,12 +15,12 @@ use outrigger_directory::Publisher;
 use outrigger_membership::MembershipView;
 use outrigger_net::{
     self as net,
-    capture::{self, Applied, OutputFilter, REQUEST_FILE, Request, Scope},
+    capture::{self, Applied, REQUEST_FILE, Request, Scope},
 };
 use outrigger_process::state::{CaptureState, Process, ProcessState};
 use outrigger_rt::{Phase, clock, files, run_blocking};
-use outrigger_snapshot::{SnapshotCell, listeners::CaptureScope};
-use outrigger_types::Mono;
+use outrigger_snapshot::{AnnouncedPorts, SnapshotCell, listeners::CaptureScope};
+use outrigger_types::{Mono, PORTS_TAG};
 
 /// How long an address stays after its member has given it up. A floating address has no member for a moment.
 const KEPT_SECONDS: u64 = 60;
@@ -73,6 +73,7 @@ impl Follower {
         loop {
             update(&mut request, self.addresses(), clock::wall_ms() / 1000, kept);
             kept = KEPT_SECONDS;
+            request.strict = strict_members(&self.members.borrow());
             request.scope.everything = self.cell.load().egress().is_some();
             if saved.as_ref() != Some(&request) {
                 match run_blocking(|| save(&self.file, &request)) {
@@ -85,10 +86,10 @@ impl Follower {
                 }
             }
             let capture = self.compare(&request.scope).await;
-            self.state.update(|running| running.capture = capture);
-            tokio::time::sleep(PAUSE).await;
             let is_pending =
                 capture.lacks_members_since.is_some() || capture.takes_hosts != request.scope.everything;
+            self.state.update(|running| running.capture = capture);
+            tokio::time::sleep(PAUSE).await;
             if !is_pending || clock::now().since(changed_at) > ROUTINE {
                 tokio::select! {
                     Ok(()) = self.members.changed() => {}
@@ -113,7 +114,7 @@ impl Follower {
         let running = self.state.running();
         let applied = run_blocking(|| capture::read(&capture::applied_file())).ok().flatten();
         // In a container, the sidecar cannot see the file.
-        let Applied { scope, output_filter } =
+        let Applied { scope, open_ports, container_stopped_at, .. } =
             applied.unwrap_or_else(|| match running.bundle.listeners.capture {
                 CaptureScope::All => Applied { scope: Scope::EVERYTHING, ..Applied::default() },
                 CaptureScope::Mesh => Applied::default(),
@@ -125,13 +126,24 @@ impl Follower {
                 && net::redirects_virtual_addresses(self.dns_port).await != Some(false),
             lacks_members_since: lacks_members
                 .then(|| running.capture.lacks_members_since.unwrap_or_else(clock::now)),
-            conflicts_with_firewall: match output_filter {
-                OutputFilter::Compatible => false,
-                OutputFilter::Bypassed => wanted.everything || scope.everything,
-                OutputFilter::Blocking => true,
-            },
+            open_ports,
+            container_stopped_at,
         }
     }
+}
+
+/// The members that say which of their ports take plaintext, each at the address of its gossip. Any other address is only a claim,
+/// with which a member could cut containers off from another machine.
+fn strict_members(view: &MembershipView) -> BTreeMap<IpAddr, Vec<u16>> {
+    let mut strict = BTreeMap::<IpAddr, Vec<u16>>::new();
+    for holding in view.addresses.iter().filter(|holding| holding.is_kept()) {
+        let announced = holding.facts.tags.get(PORTS_TAG).and_then(AnnouncedPorts::parse);
+        if let Some(unguarded) = announced.and_then(|ports| ports.unguarded) {
+            let exempt = unguarded.into_iter().chain(holding.facts.open_ports());
+            strict.entry(holding.address.ip().to_canonical()).or_default().extend(exempt);
+        }
+    }
+    strict
 }
 
 /// Adds the `known` addresses to `request`. The others that it has stay for `kept` seconds.

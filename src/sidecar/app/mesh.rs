@@ -124,10 +124,14 @@ fn ports_tag(ports: &AnnouncedPorts, open: &[u16]) -> String {
     for word in
         words.map(|(at, port)| if at == 0 { format!(" {OPEN_PORTS} {port}") } else { format!(" {port}") })
     {
-        if tag.len() + word.len() > fact::MAX_NAME {
+        if tag.len() + word.len() > fact::MAX_NAME && ports.unguarded.is_none() {
             break;
         }
         tag += &word;
+    }
+    // The unguarded ports say that the list is complete.
+    if tag.len() > fact::MAX_NAME && ports.unguarded.is_some() {
+        return ports_tag(&AnnouncedPorts { unguarded: None, ..ports.clone() }, open);
     }
     tag
 }
@@ -225,7 +229,18 @@ impl FactSources {
         let others = [bundle.authority_address(), bundle.admin.metrics_address].into_iter().flatten();
         let listeners =
             others.filter(|address| !address.ip().is_loopback()).map(|address| address.port()).collect();
-        Some(AnnouncedPorts { redirection, application, listeners })
+        // Probes come in plaintext, and an application on a Unix socket gets them at every port.
+        let probed = (!bundle.listeners.mtls.probes.is_empty()).then_some(application);
+        let skipped = self
+            .state
+            .running()
+            .capture
+            .open_ports
+            .filter(|_| redirection == Redirection::All && probed != Some(0));
+        let is_unlisted = |port: &u16| !bundle.listeners.mtls.open_ports.contains(port);
+        let unguarded =
+            skipped.map(|skipped| skipped.into_iter().chain(probed).filter(is_unlisted).collect());
+        Some(AnnouncedPorts { redirection, application, listeners, unguarded })
     }
 
     /// The current facts, with `load`.

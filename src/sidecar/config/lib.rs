@@ -120,6 +120,25 @@ impl Config {
             _ => None,
         }
     }
+
+    /// Returns the address of the application, if nothing keeps callers from passing the sidecar, and `mtls.open_ports` does not say
+    /// that they may.
+    pub fn uncaptured_application(&self) -> Option<std::net::SocketAddr> {
+        let Some(outrigger_types::EndpointAddress::Tcp(address)) = self.directory.local.address else {
+            return None;
+        };
+        let listeners = &self.listeners;
+        let is_open = listeners.mtls.open_ports.contains(&address.port());
+        (listeners.inbound.is_some() && !listeners.transparent && !is_open).then_some(address)
+    }
+}
+
+/// What to do about an application that other machines can call at `port`, past its sidecar.
+pub fn exposure_remedy(port: u16) -> String {
+    format!(
+        "let the application listen only on 127.0.0.1, or turn on capture; if the port may be open, or a firewall closes it, say so \
+         with `mtls: {{ open_ports: [{port}] }}`"
+    )
 }
 
 /// The ServiceAccount of the servers in Kubernetes. Its pods, and no others, become servers.

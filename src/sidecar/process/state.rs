@@ -155,14 +155,16 @@ impl Running {
 }
 
 /// How far the firewall's rules follow the sidecar. Only a sidecar with `listeners.dns` knows.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct CaptureState {
     /// Whether there is a list of allowed hosts, and connections to all hosts are redirected.
     pub takes_hosts: bool,
     /// Since when connections to some members are not redirected.
     pub lacks_members_since: Option<Mono>,
-    /// Whether the machine's own rules for outbound connections block or miss what is, or should be, redirected.
-    pub conflicts_with_firewall: bool,
+    /// The local ports that are not redirected, besides those that never are. `None` if that is not known.
+    pub open_ports: Option<Vec<u16>>,
+    /// When the firewall last stopped the call of a container to a member, in seconds since 1970.
+    pub container_stopped_at: Option<u64>,
 }
 
 /// A lasting machine that takes no part in the mesh, although it has not been removed.

@@ -117,6 +117,11 @@ fn run(args: &CheckArgs, streams: &mut Streams<'_>) -> io::Result<u8> {
             writeln!(streams.err, "{severity}: {}", problem.chars().map(sanitise_char).collect::<String>())?;
         }
     }
+    // It is about this machine at this moment, so it does not make the file fail.
+    if let Some(warning) = bundle.as_ref().filter(|_| opens_files).and_then(outrigger_join::exposure_warning)
+    {
+        writeln!(streams.err, "warning: {warning}")?;
+    }
     // With `--print` and `--routes`, standard error may be a JSON document.
     for key in config::obsolete_keys(&text).into_iter().filter(|_| may_be_shared) {
         writeln!(streams.err, "note: `{key}` has no effect, and can be removed")?;

@@ -5,8 +5,8 @@ use std::{path::PathBuf, time::Duration};
 use outrigger_api::{
     Received,
     sidecar::{
-        Condition, ConditionKey, ConnectionCounts, HealthReport, IdentityStatus, KeyspaceUsage,
-        RunningStatus, ServiceCalls, Status, StoreSummary, WaitingStatus,
+        CaptureStatus, CapturedPort, Condition, ConditionKey, ConnectionCounts, HealthReport, IdentityStatus,
+        KeyspaceUsage, RunningStatus, ServiceCalls, Status, StoreSummary, WaitingStatus,
     },
 };
 use outrigger_console::{
@@ -182,6 +182,24 @@ fn services(status: &RunningStatus) -> String {
     }
 }
 
+/// Says when the rules were tested, and what became of a call.
+fn capture_summary(CaptureStatus { tested_at, not_verified, outbound, .. }: &CaptureStatus) -> String {
+    let tested = tested_at
+        .iter()
+        .map(|at| format!("tested at {}; calls to members: {}", cell(at), printable(outbound)));
+    let gaps = not_verified.iter().map(|reason| format!("not verified: {}", printable(reason)));
+    tested.chain(gaps).collect::<Vec<_>>().join("; ")
+}
+
+/// Lists what test connections have found at each captured port.
+fn captured_ports(capture: &CaptureStatus) -> String {
+    if capture.ports.is_empty() {
+        return String::new();
+    }
+    let row = |one: &CapturedPort| [one.port.to_string(), printable(&one.outsiders), printable(&one.members)];
+    format!("\n{}", format_columns(["PORT", "OUTSIDERS", "MEMBERS"], capture.ports.iter().map(row)))
+}
+
 /// Counts by state: `3 healthy, 1 open`. The first state is named even if there are none.
 fn format_counts(counts: &[(usize, &str)]) -> String {
     let shown = counts.iter().enumerate().filter(|(at, (count, _))| *at == 0 || *count > 0);
@@ -280,13 +298,15 @@ fn format_running(status: &RunningStatus) -> String {
     if let Some(summary) = status.keyspaces.as_ref().and_then(keyspaces) {
         lines.push(("keyspaces", summary));
     }
+    lines.extend(status.capture.iter().map(|capture| ("capture", capture_summary(capture))));
     lines.extend([
         ("config", format!("{} (generation {})", cell(&config.hash), config.generation)),
         ("last reload", reload),
     ]);
     let problems = format_problems(&status.conditions);
     let connections = crate::observe::connection_table(&status.connections);
-    format!("{}{problems}\n{}\n{}{connections}", answers(status), table(&lines), services(status))
+    let ports = status.capture.as_ref().map(captured_ports).unwrap_or_default();
+    format!("{}{problems}\n{}\n{ports}{}{connections}", answers(status), table(&lines), services(status))
 }
 
 /// Formats the status of a sidecar that is still waiting for its certificate.

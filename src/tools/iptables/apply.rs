@@ -6,13 +6,11 @@ use super::{
     change::FirewallRules,
     networks::Family,
     preserve,
+    routes::IPV6_ADDRESSES,
     rules::RedirectRules,
     sockets::Sockets,
     tools::{FirewallBackend, Flavor, Tool, ToolError, backends, run},
 };
-
-/// IPv6 addresses of this machine; the file does not exist if the kernel has no IPv6.
-const IPV6_ADDRESSES: &str = "/proc/net/if_inet6";
 
 /// Handling of IPv6.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +34,8 @@ pub(super) struct ChangeSummary {
     pub(super) was_redirecting: bool,
     /// Reason why IPv6 is not redirected although it was requested if possible.
     pub(super) ipv6_skip_reason: Option<String>,
+    /// Why iptables was used although nft is installed.
+    pub(super) nft_error: Option<ToolError>,
     /// Other tools whose Outrigger rules were removed.
     pub(super) replaced: Vec<&'static str>,
     /// Whether IPv6 is still redirected because it was excluded from the change.
@@ -93,7 +93,7 @@ struct FirewallChange {
 /// If a tool fails; the error describes which rules are active.
 pub(super) fn apply(desired: &RedirectRules, tool: Tool, ipv6: Ipv6) -> Result<ChangeSummary, ChangeError> {
     let mut summary = ChangeSummary::default();
-    let (primary, before) = choose_backend(desired, tool)?;
+    let (primary, before) = choose_backend(desired, tool, &mut summary.nft_error)?;
     let has_ipv6 = fs::metadata(IPV6_ADDRESSES).is_ok();
     match ipv6 {
         Ipv6::Required if !has_ipv6 => return Err(ChangeError::NoIpv6),
@@ -210,17 +210,24 @@ pub(super) fn find_installed(
     }
 }
 
-/// Returns the place for new rules, and its current rules.
+/// Returns the place for new rules, and its current rules. `nft_error` gets the reason for passing over an installed nft.
 fn choose_backend(
     desired: &RedirectRules,
     tool: Tool,
+    nft_error: &mut Option<ToolError>,
 ) -> Result<(FirewallBackend, FirewallRules), ToolError> {
     let iptables = FirewallBackend::Iptables(Flavor::Default, Family::V4);
     let nft = || FirewallBackend::Nft.read().map(|before| (FirewallBackend::Nft, before));
     // The kernel may lack nftables, or one of its modules.
-    let nft_works = || run("nft", &["--check", "-f", "-"], &nft_script(desired, true)).is_ok();
-    if tool == Tool::Nft || (tool == Tool::Any && nft_works()) {
-        return nft();
+    let check = || run("nft", &["--check", "-f", "-"], &nft_script(desired, true)).map(drop);
+    match tool {
+        Tool::Nft => return nft(),
+        Tool::Any => match check() {
+            Ok(()) => return nft(),
+            Err(ToolError::Missing(_)) => {}
+            Err(error) => *nft_error = Some(error),
+        },
+        Tool::Iptables => {}
     }
     match iptables.read() {
         Ok(before) => Ok((iptables, before)),

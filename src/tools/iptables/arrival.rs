@@ -55,12 +55,19 @@ pub(super) fn remove() -> Result<(), ToolError> {
             run("tc", &["-batch", "-"], &script(&listed, &[], family))?;
         }
     }
+    if had_filters {
+        remove_unused_qdisc();
+    }
+    Ok(())
+}
+
+/// Removes the qdisc of the loopback interface, unless it has a filter.
+pub(super) fn remove_unused_qdisc() {
     let is_unused = |hook| tc(&format!("filter show dev lo {hook}")).is_ok_and(|filters| filters.is_empty());
-    if had_filters && is_unused("ingress") && is_unused("egress") {
+    if is_unused("ingress") && is_unused("egress") {
         // Fails for another program's qdisc of the kind `ingress`, which must stay.
         let _ = tc("qdisc del dev lo clsact");
     }
-    Ok(())
 }
 
 /// Whether each interface has its filter for `family`.

@@ -1,6 +1,7 @@
 //! Determines which connections to redirect, from the flags and the configuration of the sidecar.
 
 use std::{
+    fs,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
 };
@@ -10,9 +11,9 @@ use super::{
     apply::Ipv6,
     networks::Family,
     ports::{InboundPorts, Ports},
+    record::Record,
     rules::{OWN_PORTS, RedirectRules, non_loopback},
     sockets::Sockets,
-    tools::read_neighbours,
     users::User,
 };
 use outrigger_config::{self as config, Config, FileSource, ProcessEnvironment, Style};
@@ -21,7 +22,10 @@ use outrigger_console::{
     failure::{Failure, context},
     layout::Layout,
 };
-use outrigger_net::capture::{self, OutputFilter, REQUEST_FILE, Request};
+use outrigger_net::{
+    capture::{self, OutputFilter, REQUEST_FILE, Request},
+    is_bridge,
+};
 use outrigger_types::{DNS_PORT, EndpointAddress};
 
 /// Default ports of the listeners.
@@ -54,7 +58,6 @@ pub(super) fn desired_rules(args: &RuleArgs, warnings: &mut Vec<String>) -> Resu
         desired.skip_inbound = desired.skip_inbound.with(local.map(|port| port..=port));
         desired.own_ports = Ports::default();
     }
-    let mut is_strict = true;
     if let Some(file) = &args.config {
         let bundle = read(file)?;
         apply_config(&mut desired, &bundle, warnings)?;
@@ -64,7 +67,7 @@ pub(super) fn desired_rules(args: &RuleArgs, warnings: &mut Vec<String>) -> Resu
         }
         // Strict mTLS closes all local ports to clients without a certificate, except the open ones.
         let mtls = &bundle.listeners.mtls;
-        is_strict = mtls.is_strict();
+        let is_strict = mtls.is_strict();
         desired.skip_inbound = desired.skip_inbound.with(mtls.open_ports.iter().map(|port| *port..=*port));
         if let (None, Some((_, ports))) = (&args.inbound_ports, &mut desired.inbound) {
             *ports = ports_to_serve(&bundle, is_strict);
@@ -89,15 +92,11 @@ pub(super) fn desired_rules(args: &RuleArgs, warnings: &mut Vec<String>) -> Resu
         }
         warnings.push(error);
     }
-    desired.neighbours = read_neighbours(desired.outbound);
-    read_members(&mut desired, warnings);
-    warnings.extend(output_filter_warning(&desired));
-    if desired.neighbours.filter_input && desired.inbound.is_some() && !is_strict && !desired.preserves_source
-    {
-        warnings.push(
-            "without `listeners.preserve_source`, the firewall of this machine no longer closes the redirected ports".to_owned(),
-        );
-    }
+    read_members(
+        &mut desired,
+        Record::last(args).map(|last| last.output_filter).unwrap_or_default(),
+        warnings,
+    );
     if desired.users.contains(&User(0)) {
         warnings.push("--uid 0: connections of all root processes bypass the sidecar".to_owned());
     }
@@ -126,15 +125,16 @@ pub(super) fn reloaded_rules(args: &RuleArgs, active: &RedirectRules) -> Result<
     Ok(rules)
 }
 
-/// Sets the destinations to those that the sidecar asks for. A list of hosts must not switch the machine's own rules off.
-pub(super) fn read_members(rules: &mut RedirectRules, warnings: &mut Vec<String>) {
+/// Sets the destinations to those that the sidecar asks for. A list of hosts must not cut a machine off whose firewall blocks
+/// captured calls.
+pub(super) fn read_members(rules: &mut RedirectRules, filter: OutputFilter, warnings: &mut Vec<String>) {
     rules.members = None;
     let Some(file) = &rules.request_file else { return };
     match capture::read::<Request>(file).map(Option::unwrap_or_default) {
-        Ok(Request { scope, .. }) => {
-            let may_widen = rules.neighbours.output_filter == OutputFilter::Compatible;
-            let is_widened = (scope.everything || rules.has_host_list) && may_widen;
+        Ok(Request { scope, strict, .. }) => {
+            let is_widened = (scope.everything || rules.has_host_list) && filter == OutputFilter::Compatible;
             rules.members = (!is_widened).then_some(scope.members);
+            rules.strict_members = if has_bridge() { strict } else { Default::default() };
         }
         Err(error) => warnings.push(format!(
             "all destinations are redirected, because {} cannot be read: {error}",
@@ -143,17 +143,11 @@ pub(super) fn read_members(rules: &mut RedirectRules, warnings: &mut Vec<String>
     }
 }
 
-fn output_filter_warning(rules: &RedirectRules) -> Option<String> {
-    let port = rules.outbound?;
-    let consequence = match rules.neighbours.output_filter {
-        OutputFilter::Compatible => return None,
-        OutputFilter::Bypassed => "its rules for destinations no longer apply to them",
-        OutputFilter::Blocking => "it blocks them",
-    };
-    Some(format!(
-        "the firewall of this machine sees captured connections go to port {port} of loopback, so {consequence}; add a rule for \
-         that port, such as `ufw allow out to 127.0.0.1 port {port} proto tcp`"
-    ))
+/// Whether this machine has a bridge for containers.
+fn has_bridge() -> bool {
+    // Unlike /sys, this file is that of the own network namespace.
+    fs::read_to_string("/proc/net/dev")
+        .is_ok_and(|devices| devices.lines().any(|line| is_bridge(line.trim_start())))
 }
 
 /// Compares the rules with the processes that are listening now. Without listeners there is nothing to compare.

@@ -4,15 +4,22 @@ use super::{
     RuleArgs, ToolArgs,
     apply::{self, ChangeError, ChangeSummary},
     from_config::{check_sockets, desired_rules, read_members},
+    guards,
     networks::Family,
-    preserve,
+    others::Others,
+    preserve, proof,
     record::{self, Record},
+    routes,
     rules::RedirectRules,
     sockets::Sockets,
     tailscale,
-    tools::{FirewallBackend, ToolError},
+    tools::{FirewallBackend, Flavor, ToolError},
 };
 use outrigger_console::failure::{Failure, context};
+use outrigger_net::capture::{
+    OutputFilter,
+    report::{OutboundFate, Report},
+};
 
 /// Returns the output of the command.
 ///
@@ -25,19 +32,54 @@ pub(super) fn apply(args: &RuleArgs, warnings: &mut Vec<String>) -> Result<Strin
     check_sockets(&desired, &Sockets::read(), warnings)?;
     // `watch` may run in another directory.
     let config = args.config.as_ref().and_then(|file| std::path::absolute(file).ok());
-    let mut record = Record { args: RuleArgs { config, ..args.clone() }, rules: desired, modified };
+    let last = Record::last(args);
+    let output_filter = last.as_ref().map(|last| last.output_filter).unwrap_or_default();
+    let args = RuleArgs { config, ..args.clone() };
+    let mut record = Record { args, rules: desired, modified, output_filter, container_stopped_at: None };
     let summary = rules(&mut record, warnings)?;
     // A pod needs no record.
-    if lock.is_some() || record.rules.request_file.is_some() {
+    let is_recorded = lock.is_some() || record.rules.request_file.is_some();
+    if is_recorded {
         save(&record, warnings);
     }
-    Ok(describe_changes(&record.rules, &summary))
+    // `watch` must not wait for the test.
+    drop(lock);
+    let report = test(&record, warnings);
+    if last.is_none() && report.calls() == Some(OutboundFate::Blocked) {
+        record.output_filter = OutputFilter::Blocking;
+    }
+    record.follow(&report);
+    if is_recorded && record.output_filter != output_filter {
+        let _lock = record::lock();
+        read_members(&mut record.rules, record.output_filter, warnings);
+        rules(&mut record, &mut Vec::new())?;
+        save(&record, warnings);
+    }
+    Ok(describe_changes(&record.rules, &summary) + &proof::describe(&report, &record.rules))
+}
+
+/// Tests the rules of `record`, and warns of what is wrong.
+fn test(record: &Record, warnings: &mut Vec<String>) -> Report {
+    let (lock, rules) = (record::test_lock(), &record.rules);
+    let others = Others::read();
+    let report = proof::test(rules, &record.args.tool, &others, proof::SHORT_PATIENCE);
+    if lock.is_some() {
+        warnings.extend(
+            proof::publish(&report)
+                .err()
+                .map(|error| format!("cannot record the result of the test: {error}")),
+        );
+    }
+    let listener = rules.outbound.unwrap_or_default();
+    warnings.extend(report.faults().iter().map(|fault| format!("{fault}; {}", fault.remedy(listener))));
+    warnings.extend(proof::caveat(rules, &others));
+    report
 }
 
 /// Keeps the closed ports closed, and SSH open, on a machine that boots with a mistake in its configuration.
 fn restore_last_boot(args: &RuleArgs, warnings: &mut Vec<String>) {
     let Some(mut record) = Record::of_last_boot(args) else { return };
-    read_members(&mut record.rules, warnings);
+    read_members(&mut record.rules, record.output_filter, warnings);
     if rules(&mut record, warnings).is_ok() {
         save(&record, warnings);
         warnings.push("applied the rules from before the boot".to_owned());
@@ -59,9 +101,14 @@ pub(super) fn rules(record: &mut Record, warnings: &mut Vec<String>) -> Result<C
     warnings.extend(
         summary.replaced.iter().map(|tool| format!("removed additional rules that were made with {tool}")),
     );
+    warnings.extend(
+        summary.nft_error.iter().filter(|_| !nft).map(|error| format!("using iptables, because {error}")),
+    );
     warnings.extend(open_connections_warning(&summary));
+    let guarded = guards::restore(desired, tool).and_then(|()| guards::remove_except(&tool.places()));
+    warnings.extend(guarded.err().as_ref().map(guard_warning));
     let changed = if desired.preserves_source {
-        preserve::install(desired, tool.backend(), &summary.families)
+        preserve::install(desired, tool.place_of(Family::V4), &summary.families)
     } else {
         preserve::remove().map(drop)
     };
@@ -100,6 +147,9 @@ pub(super) fn remove(tool: &ToolArgs, warnings: &mut Vec<String>) -> Result<bool
     Record::delete().map_err(context(
         "cannot delete the record from which `outrigger iptables watch` restores the rules",
     ))?;
+    proof::forget().map_err(context("cannot delete the result of the last test"))?;
+    let kept = summary.ipv6_kept.then_some(FirewallBackend::Iptables(Flavor::Default, Family::V6));
+    warnings.extend(guards::remove_except(kept.as_slice()).err().as_ref().map(guard_warning));
     if summary.ipv6_kept {
         warnings.push("IPv6 is still redirected because of --no-ipv6".to_owned());
     }
@@ -115,11 +165,15 @@ pub(super) fn remove(tool: &ToolArgs, warnings: &mut Vec<String>) -> Result<bool
     Ok(has_removed)
 }
 
+pub(super) fn guard_warning(error: &ToolError) -> String {
+    format!("cannot change the rules that stop untracked connections and the calls of containers: {error}")
+}
+
 fn tailscale_warning(error: &ToolError) -> String {
     format!("cannot change the rule that lets captured connections pass the chain of Tailscale: {error}")
 }
 
-fn preserve_warning(error: &ToolError) -> String {
+pub(super) fn preserve_warning(error: &ToolError) -> String {
     format!(
         "the rules for `listeners.preserve_source` were not changed completely: {error}; {}",
         error.hint()
@@ -138,7 +192,10 @@ fn open_connections_warning(summary: &ChangeSummary) -> Option<String> {
 }
 
 fn describe_changes(desired: &RedirectRules, summary: &ChangeSummary) -> String {
-    let families: Vec<&str> = summary.families.iter().map(|family| family.as_str()).collect();
+    // The rules also cover an IPv6 that is turned off, in case it is turned on again.
+    let exists =
+        |family: &&Family| **family == Family::V4 || routes::has_ipv6_loopback() || apply::is_ipv6_used();
+    let families: Vec<&str> = summary.families.iter().filter(exists).map(|family| family.as_str()).collect();
     let inbound = desired.inbound.as_ref().map(|(port, _)| format!(" inbound to port {port}"));
     let outbound = desired.outbound.map(|port| format!(" outbound to port {port}"));
     let directions: Vec<String> = inbound.into_iter().chain(outbound).collect();

@@ -1,6 +1,6 @@
 //! `outrigger iptables`: firewall rules that redirect the connections of an unmodified application through the sidecar.
 //! from_config.rs decides what to redirect, rules.rs creates the rules, change.rs and apply.rs install them, and watch.rs
-//! keeps them in force.
+//! keeps them in force. proof.rs tries them.
 
 #![expect(missing_docs, reason = "clap would show a doc comment as help")]
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
@@ -9,15 +9,18 @@ mod apply;
 mod arrival;
 mod change;
 mod events;
+mod extra;
 mod from_config;
+mod guards;
 mod install;
 pub mod listing;
-mod neighbours;
 mod networks;
+mod others;
 mod parse;
 mod ports;
 mod preserve;
 pub mod preview;
+mod proof;
 mod purge;
 mod record;
 mod routes;
@@ -60,7 +63,7 @@ use outrigger_console::{
                   interrupted.\n\n\
                   Exit codes: 0 success, 1 cannot read or change the firewall, 2 usage error, 3 invalid\n\
                   configuration, 7 the sidecar runs as another user, 9 (status) the active rules differ from the\n\
-                  expected rules.\n\n\
+                  expected rules, or a test connection finds a fault.\n\n\
                   Examples:\n  \
                   outrigger iptables print -c outrigger.yaml\n  \
                   outrigger iptables apply -c outrigger.yaml --uid outrigger --skip-networks 10.8.0.0/16\n  \
@@ -70,13 +73,13 @@ use outrigger_console::{
 pub enum IptablesCommand {
     /// Print the firewall rules without changing anything; needs no privileges
     Print(RuleArgs),
-    /// Apply the firewall rules; safe to run again
+    /// Apply the firewall rules, and test them with connections; safe to run again
     Apply(RuleArgs),
     /// Remove the firewall rules, regardless of the tool that made them; succeeds if there are none
     Remove(RemoveArgs),
-    /// Compare the active firewall rules with those that `apply` would create with the same flags
+    /// Compare the active firewall rules with those that `apply` would create with the same flags, and test them
     Status(StatusArgs),
-    /// Keep the rules of the last `apply` in force while members, interfaces and the configuration change
+    /// Keep the rules of the last `apply` in force while members, interfaces and the configuration change, and test them
     Watch,
 }
 
@@ -173,9 +176,15 @@ impl ToolArgs {
         }
     }
 
-    /// Where the rules are, once the tool is chosen.
-    fn backend(&self) -> FirewallBackend {
-        if self.nft { FirewallBackend::Nft } else { FirewallBackend::Iptables(Flavor::Default, Family::V4) }
+    /// Where the rules for `family` are, once the tool is chosen.
+    fn place_of(&self, family: Family) -> FirewallBackend {
+        if self.nft { FirewallBackend::Nft } else { FirewallBackend::Iptables(Flavor::Default, family) }
+    }
+
+    fn places(&self) -> Vec<FirewallBackend> {
+        let mut places: Vec<_> = self.families().iter().map(|family| self.place_of(*family)).collect();
+        places.dedup();
+        places
     }
 
     fn families(&self) -> &'static [Family] {
@@ -229,7 +238,7 @@ fn iptables_script(desired: &RedirectRules, ipv6: bool) -> String {
         let place = FirewallBackend::Iptables(Flavor::Default, family);
         let more =
             if desired.preserves_source { preserve::print(desired, place, &[family]) } else { String::new() };
-        format!("# {family}: {tool} --noflush\n{script}{more}")
+        format!("# {family}: {tool} --noflush\n{script}{}{more}", guards::print(desired, place))
     };
     let tools = [(Family::V4, "iptables-restore"), (Family::V6, "ip6tables-restore")];
     tools.into_iter().filter(|(family, _)| ipv6 || *family == Family::V4).map(print).collect()

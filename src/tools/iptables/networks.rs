@@ -26,6 +26,15 @@ impl Network {
         Self { first: first.into(), bits }
     }
 
+    pub(super) fn contains(&self, ip: IpAddr) -> bool {
+        let equal_bits = match (self.first, ip) {
+            (IpAddr::V4(first), IpAddr::V4(ip)) => (first.to_bits() ^ ip.to_bits()).leading_zeros(),
+            (IpAddr::V6(first), IpAddr::V6(ip)) => (first.to_bits() ^ ip.to_bits()).leading_zeros(),
+            _ => return false,
+        };
+        equal_bits >= u32::from(self.bits)
+    }
+
     pub(super) const fn family(&self) -> Family {
         if self.first.is_ipv4() { Family::V4 } else { Family::V6 }
     }

@@ -163,8 +163,8 @@ fn parse_nft_rule(chain: &str, line: &str, family: Family) -> Option<Line> {
     let mut words = words.iter().map(String::as_str);
     while let Some(word) = words.next() {
         let (what, value) = match word {
-            "return" => {
-                RETURN.clone_into(&mut parsed.verdict);
+            RETURN | "drop" => {
+                word.clone_into(&mut parsed.verdict);
                 continue;
             }
             "jump" => {

@@ -36,13 +36,12 @@ pub(super) fn install(
 ) -> Result<(), ToolError> {
     let places = places(backend, families);
     // The routes come first: they must know the mark when a reply gets it.
-    let routed = families.iter().copied().try_for_each(routes::install);
-    for &place in &places {
-        place.write(&script(place, &listed(place)?, Some(wanted)))?;
-    }
-    routed?;
-    remove_except(&places, families)?;
-    if has_other_ports(wanted) { arrival::install(families) } else { arrival::remove() }
+    let routed = routable(families).try_for_each(routes::install);
+    let written =
+        places.iter().try_for_each(|&place| place.write(&script(place, &listed(place)?, Some(wanted))));
+    // A part that fails does not keep the others out.
+    let filtered = if has_other_ports(wanted) { arrival::install(families) } else { arrival::remove() };
+    written.and(routed).and(remove_except(&places, families)).and(filtered)
 }
 
 /// Writes only the parts that differ, so that a part which this machine lacks does not keep the others changing.
@@ -60,8 +59,14 @@ pub(super) fn restore(
             place.write(&script(place, &listed, Some(wanted)))?;
         }
     }
-    families.iter().copied().filter(|family| !routes::is_installed(*family)).try_for_each(routes::install)?;
-    if has_other_ports(wanted) { arrival::install(families) } else { Ok(()) }
+    let routed =
+        routable(families).filter(|family| !routes::is_installed(*family)).try_for_each(routes::install);
+    routed.and(if has_other_ports(wanted) { arrival::install(families) } else { Ok(()) })
+}
+
+/// Those of `families` that the loopback interface has now. A setting such as `disable_ipv6` takes IPv6 away, and can give it back.
+fn routable(families: &[Family]) -> impl Iterator<Item = Family> {
+    families.iter().copied().filter(|family| *family == Family::V4 || routes::has_ipv6_loopback())
 }
 
 /// Removes the rules and the routes. Returns whether there were rules.
@@ -89,19 +94,16 @@ pub(super) fn update_filters() -> Result<(), ToolError> {
 }
 
 /// Whether the sidecar may connect for a caller to a port that is not the application's. In a pod, all are the application's.
+///
+/// The kernel must first track such a connection at the caller's interface. If it had on its way out, a published port would lead to its
+/// container past the rules for forwarded packets. A packet that has not been moved there would bypass the firewall, and is dropped.
 fn has_other_ports(wanted: &RedirectRules) -> bool {
     wanted.preserves_source && wanted.inbound.is_some() && wanted.app_port.is_some()
 }
 
-/// Whether the kernel must first see such a connection at the caller's interface. If it had tracked it on its way out, a published
-/// port would lead to its container past the rules for forwarded packets.
-fn is_tracked_on_arrival(wanted: &RedirectRules) -> bool {
-    has_other_ports(wanted) && wanted.neighbours.filter_forwarded
-}
-
-/// Whether a packet that has not been moved to the caller's interface would bypass a firewall.
-fn drops_unmoved(wanted: &RedirectRules) -> bool {
-    has_other_ports(wanted) && (wanted.neighbours.filter_input || wanted.neighbours.filter_forwarded)
+/// Whether the filters of arrival.rs are needed for `family`, and some are missing.
+pub(super) fn lacks_filters(wanted: &RedirectRules, family: Family) -> bool {
+    has_other_ports(wanted) && !arrival::is_installed(family)
 }
 
 /// Returns how the rules and routes of `family` differ from the `wanted` ones, which the tool of `backend` would have made.
@@ -113,9 +115,9 @@ pub(super) fn difference(
     let place = places(backend, &[family])[0];
     if !has_rules(wanted, place, &listed(place).unwrap_or_default()) {
         Some("the firewall rules for `listeners.preserve_source` are missing or differ")
-    } else if !routes::is_installed(family) {
+    } else if routable(&[family]).any(|family| !routes::is_installed(family)) {
         Some("the routes for `listeners.preserve_source` are missing")
-    } else if has_other_ports(wanted) && !arrival::is_installed(family) {
+    } else if lacks_filters(wanted, family) {
         Some("the filters of `tc` for `listeners.preserve_source` are missing, or are for other interfaces")
     } else {
         None
@@ -236,7 +238,7 @@ fn iptables_rules(wanted: &RedirectRules, chain: &str, family: Family) -> Vec<St
         .map(|owner| format!("-o lo -p tcp -m tcp {SYN} {owner} {ttls} -j MARK --set-xmark {arrival}"));
     match (chain, wanted.outbound) {
         ("OUTRIGGER_ZONE", _) => owners
-            .filter(|_| is_tracked_on_arrival(wanted))
+            .filter(|_| has_arrivals)
             .map(|owner| format!("-o lo -p tcp -m tcp {SYN} {owner} {ttls} {FOREIGN} -j CT --notrack"))
             .chain([format!("-o lo -p tcp {FOREIGN} -j CT --zone-orig {ZONE}")])
             .collect(),
@@ -252,12 +254,12 @@ fn iptables_rules(wanted: &RedirectRules, chain: &str, family: Family) -> Vec<St
             .collect(),
         ("OUTRIGGER_CONTAINER", _) => {
             let arrived = format!("-m mark --mark {arrival} {FOREIGN} -j CONNMARK --set-xmark {caller}");
-            let arrived = is_tracked_on_arrival(wanted).then_some(arrived);
+            let arrived = has_arrivals.then_some(arrived);
             arrived.into_iter().chain([format!("! -i lo {reply} {container}")]).collect()
         }
         ("OUTRIGGER_HOLD", outbound) => {
             let mut rules = Vec::new();
-            if is_tracked_on_arrival(wanted) {
+            if has_arrivals {
                 rules.push(format!("! -o lo -m mark --mark {arrival} -m addrtype --src-type LOCAL -j DROP"));
             }
             if let Some(port) = outbound {
@@ -273,7 +275,7 @@ fn iptables_rules(wanted: &RedirectRules, chain: &str, family: Family) -> Vec<St
         ("OUTRIGGER_HELD", outbound) => {
             let held = outbound
                 .map(|_| format!("-m mark --mark {held} -m socket --transparent --nowildcard -j DROP"));
-            let unmoved = drops_unmoved(wanted).then(|| format!("-i lo -m mark --mark {arrival} -j DROP"));
+            let unmoved = has_arrivals.then(|| format!("-i lo -m mark --mark {arrival} -j DROP"));
             held.into_iter().chain(unmoved).collect()
         }
         _ => Vec::new(),
@@ -293,12 +295,12 @@ fn nft_table(wanted: &RedirectRules) -> String {
         )
     };
     let untracked =
-        if is_tracked_on_arrival(wanted) { arrival_ttls().map(untracked).concat() } else { String::new() };
+        if has_other_ports(wanted) { arrival_ttls().map(untracked).concat() } else { String::new() };
     // The caller may have a real connection with the same addresses and ports. Any user can send from a foreign IPv6 address,
     // but gets no reply without the mark. The reply of a container is marked late, or a check of its reverse path would fail.
     let mut text = format!(
         "table {NFT_TABLE} {{
-  chain zone {{
+  chain own_zone {{
     type filter hook output priority -300; policy accept;
     {untracked}{foreign} ct original zone set {ZONE} comment \"tracked apart from the caller's own connections\"
   }}
@@ -334,20 +336,21 @@ fn nft_table(wanted: &RedirectRules) -> String {
         );
     }
     if has_other_ports(wanted) {
-        text += &nft_arrival(&users, wanted);
+        text += &nft_arrival(&users);
     }
     text + "}\n"
 }
 
 /// Returns the chains for the packets that arrival.rs moves to another interface, where the kernel looks their connection up
 /// again.
-fn nft_arrival(users: &str, wanted: &RedirectRules) -> String {
+fn nft_arrival(users: &str) -> String {
     let (arrive, is_arriving) = (set_mark("meta", ARRIVAL_MARK), has_mark("meta", ARRIVAL_MARK));
     let [ipv4, ipv6] = arrival_ttls();
     let mark = format!(
         "oifname \"lo\" {SYN_MATCH} meta skuid {{ {users} }} {arrive} comment \"must arrive like its caller\""
     );
-    let mut text = format!(
+    let for_caller = set_mark("ct", CALLER_MARK);
+    format!(
         "  chain leaving {{
     type filter hook output priority -140; policy accept;
     {ipv4} {mark}
@@ -357,13 +360,7 @@ fn nft_arrival(users: &str, wanted: &RedirectRules) -> String {
     type filter hook prerouting priority -300; policy accept;
     {is_arriving} fib saddr type != local ct original zone set {ZONE} comment \"stays in its zone\"
   }}
-"
-    );
-    if is_tracked_on_arrival(wanted) {
-        let for_caller = set_mark("ct", CALLER_MARK);
-        let _ = write!(
-            text,
-            "  chain arrived {{
+  chain arrived {{
     type filter hook prerouting priority -150; policy accept;
     {is_arriving} fib saddr type != local {for_caller} comment \"is the sidecar's\"
   }}
@@ -371,20 +368,12 @@ fn nft_arrival(users: &str, wanted: &RedirectRules) -> String {
     type filter hook postrouting priority -150; policy accept;
     oifname != \"lo\" {is_arriving} meta skuid {{ {users} }} drop comment \"would bypass the rules for forwarded packets\"
   }}
-"
-        );
-    }
-    if drops_unmoved(wanted) {
-        let _ = write!(
-            text,
-            "  chain unmoved {{
+  chain unmoved {{
     type filter hook input priority -150; policy accept;
     iifname \"lo\" {is_arriving} drop comment \"would bypass the firewall of this machine\"
   }}
 "
-        );
-    }
-    text
+    )
 }
 
 fn arrival_ttls() -> [String; 2] {

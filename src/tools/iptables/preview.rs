@@ -2,13 +2,15 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
+    env, fs,
     path::{Path, PathBuf},
 };
 
 use super::{
-    RuleArgs, from_config::desired_rules, rules::SSH, sockets::Sockets, tools::run_words, users::User,
+    RuleArgs, from_config::desired_rules, others::Others, rules::SSH, sockets::Sockets, tools::run_words,
+    users::User,
 };
+use outrigger_types::EndpointAddress;
 
 /// Marks the line of the configuration that keeps SSH open.
 pub const SSH_COMMENT: &str = "# SSH needs no sidecar";
@@ -36,6 +38,23 @@ pub fn ssh_ports() -> BTreeSet<u16> {
     ports
 }
 
+/// Returns the tools that capture needs and this machine lacks, with their packages. Only ports behind an application need `tc`.
+pub fn missing_tools(application: Option<&EndpointAddress>) -> Vec<&'static str> {
+    // The units run as root, whose path has these.
+    let path = env::var_os("PATH").unwrap_or_default();
+    let folders: Vec<PathBuf> = env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]).collect();
+    let has = |tool: &str| folders.iter().any(|folder| folder.join(tool).is_file());
+    let needs = [
+        (has("nft") || has("iptables-restore"), "`nft` (package nftables)"),
+        (has("ip"), "`ip` (package iproute2 or iproute)"),
+        (
+            has("tc") || !matches!(application, Some(EndpointAddress::Tcp(_))),
+            "`tc` (package iproute2 or iproute-tc)",
+        ),
+    ];
+    needs.into_iter().filter(|(is_met, _)| !is_met).map(|(_, tool)| tool).collect()
+}
+
 /// Returns the listening ports that the rules for `file` close, each with its program, and the warnings that `apply` would print.
 pub fn closed_ports(file: &Path) -> (Vec<String>, Vec<String>) {
     let mut warnings = Vec::new();
@@ -50,6 +69,18 @@ pub fn closed_ports(file: &Path) -> (Vec<String>, Vec<String>) {
         let program =
             processes.get(&socket.inode).map(|process| format!(" ({})", name(process).escape_debug()));
         closed.insert(socket.port, format!("{}{}", socket.port, program.unwrap_or_default()));
+    }
+    let others = Others::read();
+    let suspected: BTreeSet<u16> = closed
+        .keys()
+        .copied()
+        .chain(rules.app_port)
+        .filter(|port| others.untracked_ports().contains(port))
+        .collect();
+    if let Some(rule) = others.suspect(&suspected).filter(|_| !suspected.is_empty()) {
+        warnings.push(format!(
+            "the rule `{rule}` may close a port to members, too: only tracked connections can be redirected"
+        ));
     }
     (closed.into_values().collect(), warnings)
 }

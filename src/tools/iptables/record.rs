@@ -13,7 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{RuleArgs, rules::RedirectRules};
 use outrigger_console::layout::Layout;
-use outrigger_net::capture::{self, APPLIED_DIRECTORY, Applied, Scope};
+use outrigger_net::capture::{
+    self, APPLIED_DIRECTORY, Applied, OutputFilter, Scope,
+    report::{OutboundFate, Report},
+};
 use outrigger_rt::files::remove_if_exists;
 
 /// A copy for a boot with an invalid configuration. Not in a directory of the sidecar, because root acts on it.
@@ -25,6 +28,11 @@ pub(super) struct Record {
     pub(super) rules: RedirectRules,
     /// The time of the configuration file from which the rules are.
     pub(super) modified: Option<SystemTime>,
+    /// These two are written as a part of [`Applied`].
+    #[serde(default, skip_serializing)]
+    pub(super) output_filter: OutputFilter,
+    #[serde(default, skip_serializing)]
+    pub(super) container_stopped_at: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -46,6 +54,25 @@ impl Record {
         (record.args.config == args.config && Self::read().is_none()).then_some(record)
     }
 
+    /// The present record, or else [`Self::of_last_boot`].
+    pub(super) fn last(args: &RuleArgs) -> Option<Self> {
+        Self::read().or_else(|| Self::of_last_boot(args))
+    }
+
+    /// Notes whether the firewall blocks captured calls. Once all destinations are captured, they stay so: a list of hosts must not
+    /// end because a test has failed.
+    pub(super) fn follow(&mut self, report: &Report) {
+        match report.calls() {
+            Some(OutboundFate::Blocked) if self.rules.members.is_some() => {
+                self.output_filter = OutputFilter::Blocking;
+            }
+            Some(OutboundFate::Redirected | OutboundFate::Connected) => {
+                self.output_filter = OutputFilter::Compatible;
+            }
+            Some(_) | None => {}
+        }
+    }
+
     /// Must be called with the [`lock`].
     pub(super) fn save(&self) -> io::Result<()> {
         let scope = self
@@ -53,7 +80,12 @@ impl Record {
             .members
             .clone()
             .map_or(Scope::EVERYTHING, |members| Scope { everything: false, members });
-        let applied = Applied { scope, output_filter: self.rules.neighbours.output_filter };
+        let applied = Applied {
+            scope,
+            output_filter: self.output_filter,
+            open_ports: self.rules.open_ports(),
+            container_stopped_at: self.container_stopped_at,
+        };
         let content = serde_json::to_vec(&RecordFile { applied, record: self })?;
         publish(&capture::applied_file(), &content)?;
         if self.is_of_system() { publish(Path::new(BOOT_COPY), &content) } else { Ok(()) }
@@ -77,6 +109,15 @@ pub(super) fn modified(args: &RuleArgs) -> Option<SystemTime> {
 
 /// Keeps other commands from changing the rules until the file is closed. `None` where /run cannot be written, as in a pod.
 pub(super) fn lock() -> Option<File> {
+    lock_file("lock")
+}
+
+/// The same for tests of the rules. Who needs both takes [`lock`] first.
+pub(super) fn test_lock() -> Option<File> {
+    lock_file("testing")
+}
+
+fn lock_file(extension: &str) -> Option<File> {
     if fs::create_dir(APPLIED_DIRECTORY).is_ok() {
         fs::set_permissions(APPLIED_DIRECTORY, Permissions::from_mode(0o755)).ok()?;
     }
@@ -85,7 +126,7 @@ pub(super) fn lock() -> Option<File> {
         .append(true)
         .create(true)
         .mode(0o600)
-        .open(capture::applied_file().with_extension("lock"))
+        .open(capture::applied_file().with_extension(extension))
         .ok()?;
     flock(&file, FlockOperation::LockExclusive).ok().map(|()| file)
 }
@@ -93,14 +134,16 @@ pub(super) fn lock() -> Option<File> {
 /// Deletes the files that only a later `apply` would use.
 pub(super) fn purge() -> io::Result<()> {
     remove_if_exists(Path::new(BOOT_COPY))?;
-    remove_if_exists(&capture::applied_file().with_extension("lock"))?;
+    for extension in ["lock", "testing"] {
+        remove_if_exists(&capture::applied_file().with_extension(extension))?;
+    }
     // Fails if another network namespace uses it.
     let _ = fs::remove_dir(APPLIED_DIRECTORY);
     Ok(())
 }
 
 /// Replaces a file with one that the sidecar can read from its first moment, whatever the umask is.
-fn publish(path: &Path, content: &[u8]) -> io::Result<()> {
+pub(super) fn publish(path: &Path, content: &[u8]) -> io::Result<()> {
     let draft = path.with_extension("draft");
     let mut file = File::create(&draft)?;
     file.set_permissions(Permissions::from_mode(0o644))?;

@@ -11,6 +11,8 @@ use outrigger_types::preserve_source::{CALLER_MARK, MARK_MASK, TEST_ADDRESS_V6};
 
 /// The mark of such a reply that arrives from a container.
 pub(super) const CONTAINER_MARK: u32 = 0x9d;
+/// IPv6 addresses of this machine; the file does not exist if the kernel has no IPv6.
+pub(super) const IPV6_ADDRESSES: &str = "/proc/net/if_inet6";
 const ROUTE: &str = "local default dev lo table 15006";
 const LOOKUP: &str = "lookup 15006";
 /// Before the routing rules of VPNs and of machines with several uplinks.
@@ -37,6 +39,12 @@ pub(super) fn remove(family: Family) -> Result<(), ToolError> {
     // Fails if there is none.
     let _ = ip(family, &format!("route del {ROUTE}"));
     Ok(())
+}
+
+/// Whether IPv6 is turned on for the loopback interface, to which the route leads.
+pub(super) fn has_ipv6_loopback() -> bool {
+    fs::read_to_string(IPV6_ADDRESSES)
+        .is_ok_and(|addresses| addresses.lines().any(|line| line.ends_with(" lo")))
 }
 
 pub(super) fn has_route(family: Family) -> bool {

@@ -1,7 +1,7 @@
 //! Creates the redirect rules in the formats of iptables-restore and nft. Only produces text; apply.rs runs the tools.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fmt::Write as _,
     net::{IpAddr, SocketAddr},
     ops::RangeInclusive,
@@ -11,14 +11,14 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    neighbours::Neighbours,
     networks::{Family, Network},
     ports::{InboundPorts, Ports},
     users::User,
 };
+use outrigger_net::capture::report::STRANGERS;
 use outrigger_types::{
     BYPASS_SOURCE_PORTS, DNS_PORT,
-    preserve_source::{CALLER_MARK, MARK_MASK},
+    preserve_source::{ARRIVAL_MARK, CALLER_MARK, MARK_MASK},
     text_enum, virtual_network,
 };
 
@@ -35,6 +35,8 @@ pub(super) const TABLE: &str = "outrigger";
 pub(super) const SYN_MATCH: &str = "tcp flags & (fin | syn | rst | ack) == syn";
 /// Before Docker and Podman (-100) and firewalld (-90). Of two chains with one priority, the newer one would come first.
 const PRIORITY: i32 = -110;
+/// After the tracking of connections (-200).
+const GUARD_PRIORITY: i32 = -150;
 /// Maximum number of ports in one iptables rule; a range counts as two.
 const MAX_MULTIPORT: usize = 15;
 
@@ -74,8 +76,8 @@ pub(super) struct RedirectRules {
     pub(super) skip_networks: Vec<Network>,
     /// Whether the sidecar connects to local servers from the addresses of their callers; see preserve.rs.
     pub(super) preserves_source: bool,
-    /// The other firewalls of this machine.
-    pub(super) neighbours: Neighbours,
+    /// The members that containers must not call, each with its exempt ports. Empty on a machine without a bridge for them.
+    pub(super) strict_members: BTreeMap<IpAddr, Vec<u16>>,
     /// Port of the application, if known.
     pub(super) app_port: Option<u16>,
     /// Address of the application, if the sidecar reaches it by an address other than loopback.
@@ -131,6 +133,7 @@ enum RuleMatch {
     Users(Vec<User>),
     ToLoopbackDevice,
     ForCaller,
+    Arriving,
     FromPorts(RangeInclusive<u16>),
     From(Network),
     To(Network),
@@ -145,6 +148,7 @@ enum RuleAction {
     Return,
     Jump(Chain),
     Redirect(u16),
+    Drop,
 }
 
 impl RedirectRules {
@@ -164,12 +168,54 @@ impl RedirectRules {
         }
     }
 
+    /// The rules for connections that the kernel does not track, and so cannot redirect. They drop what [`Self::rules`] redirects.
+    fn guard(&self, chain: Chain) -> Vec<Rule> {
+        let rules = match chain {
+            Chain::Inbound => {
+                let own = return_rule("from the sidecar, for a member", vec![RuleMatch::Arriving]);
+                [own].into_iter().chain(self.inbound_rules()).collect()
+            }
+            Chain::Outbound => self.outbound.map(|to| self.rules_for_remote_calls(to)).unwrap_or_default(),
+        };
+        let dropping = |rule: Rule| match rule.verdict {
+            RuleAction::Redirect(_) => {
+                Rule { verdict: RuleAction::Drop, comment: "cannot be redirected", ..rule }
+            }
+            RuleAction::Return | RuleAction::Jump(_) | RuleAction::Drop => rule,
+        };
+        rules.into_iter().map(dropping).collect()
+    }
+
     fn skipped_ssh(&self) -> Option<RangeInclusive<u16>> {
         (!self.redirects_ssh).then_some(SSH..=SSH)
     }
 
     fn skipped_inbound(&self) -> Ports {
         self.skip_inbound.with(self.own_ports.0.iter().cloned()).with(self.skipped_ssh())
+    }
+
+    fn skipped_outbound(&self) -> Ports {
+        // DNS queries precede every other connection.
+        let dns = (!self.redirects_dns).then_some(DNS_PORT..=DNS_PORT);
+        self.skip_outbound.with(self.own_ports.0.iter().cloned()).with(self.skipped_ssh()).with(dns)
+    }
+
+    /// Whether calls to `port` of a captured destination are redirected.
+    pub(super) fn takes_outbound(&self, port: u16) -> bool {
+        self.outbound.is_some() && !self.skipped_outbound().contains(port)
+    }
+
+    /// The local ports that outsiders reach, besides SSH and [`OWN_PORTS`]. `None` if no short list can say that.
+    pub(super) fn open_ports(&self) -> Option<Vec<u16>> {
+        /// More do not fit into a tag.
+        const MAX_PORTS: usize = 16;
+        let is_usual = |port: &u16| *port == SSH || OWN_PORTS.iter().any(|own| own.contains(port));
+        let skipped = self.skipped_inbound().0.into_iter().flatten().filter(|port| !is_usual(port));
+        let open: Vec<u16> = skipped.take(MAX_PORTS + 1).collect();
+        let takes_all = matches!(self.inbound, Some((_, InboundPorts::All)))
+            && self.skip_inbound_networks.is_empty()
+            && self.inbound_only.is_none();
+        (takes_all && open.len() <= MAX_PORTS).then_some(open)
     }
 
     /// Whether connections from other machines to `port` are redirected.
@@ -253,8 +299,19 @@ impl RedirectRules {
                 });
             }
         }
+        rules.extend(self.rules_for_remote_calls(to));
+        rules
+    }
+
+    fn rules_for_remote_calls(&self, to: u16) -> Vec<Rule> {
+        let test = |ip| Rule {
+            conditions: vec![RuleMatch::To(Network::host(ip))],
+            verdict: RuleAction::Redirect(to),
+            comment: "test calls of outrigger iptables",
+        };
+        let mut rules = STRANGERS.map(test).to_vec();
         rules.push(return_rule("local connections", vec![RuleMatch::ToLoopbackDevice]));
-        rules.push(return_rule("connections from the sidecar", vec![sidecar_users()]));
+        rules.push(return_rule("connections from the sidecar", vec![RuleMatch::Users(self.users.clone())]));
         for network in Family::ALL.into_iter().flat_map(Family::local) {
             let comment = "loopback, link-local addresses, metadata services";
             rules.push(return_rule(comment, vec![RuleMatch::To(network)]));
@@ -262,12 +319,7 @@ impl RedirectRules {
         for network in &self.skip_networks {
             rules.push(return_rule("excluded destination networks", vec![RuleMatch::To(*network)]));
         }
-        // DNS queries precede every other connection.
-        let skipped = self
-            .skip_outbound
-            .with(self.own_ports.0.iter().cloned())
-            .with(self.skipped_ssh())
-            .with((!self.redirects_dns).then_some(DNS_PORT..=DNS_PORT));
+        let skipped = self.skipped_outbound();
         if !skipped.0.is_empty() {
             rules.push(return_rule("own ports, SSH, DNS, --skip-outbound", vec![RuleMatch::Ports(skipped)]));
         }
@@ -287,8 +339,12 @@ impl RedirectRules {
 
     /// Formats the rules of one chain for iptables, one per line.
     pub(super) fn iptables(&self, chain: Chain, family: Family) -> Vec<String> {
-        let of_family = |rule: &Rule| rule.family().is_none_or(|only| only == family);
-        self.rules(chain).into_iter().filter(of_family).flat_map(|rule| rule.iptables(chain)).collect()
+        iptables(self.rules(chain), family).map(|rule| format!("-A {} {rule}", chain.name())).collect()
+    }
+
+    /// Formats the rules for untracked connections for iptables, without their chain.
+    pub(super) fn iptables_guard(&self, chain: Chain, family: Family) -> Vec<String> {
+        iptables(self.guard(chain), family).collect()
     }
 
     /// Formats all rules as an nft table.
@@ -309,24 +365,34 @@ impl RedirectRules {
             }
         }
         for chain in self.chains() {
-            let _ = writeln!(text, "  chain {} {{", chain.as_str());
-            for rule in self.rules(chain) {
-                if ipv6 || rule.family() != Some(Family::V6) {
+            for (name, rules) in
+                [(chain.to_string(), self.rules(chain)), (format!("guard_{chain}"), self.guard(chain))]
+            {
+                let _ = writeln!(text, "  chain {name} {{");
+                for rule in rules.iter().filter(|rule| ipv6 || rule.family() != Some(Family::V6)) {
                     let _ = writeln!(text, "    {} comment \"{}\"", rule.nft(), rule.comment);
                 }
+                text.push_str("  }\n");
             }
-            text.push_str("  }\n");
         }
         for chain in self.chains() {
             let hook = chain.hook();
-            let _ = writeln!(text, "  chain {hook} {{");
-            let _ = writeln!(text, "    type nat hook {hook} priority {PRIORITY}; policy accept;");
-            if !ipv6 {
-                text.push_str("    meta nfproto ipv6 return\n");
+            let (local, foreign) = match chain {
+                Chain::Inbound => ("fib daddr type local ", "iifname != \"lo\" "),
+                Chain::Outbound => ("", ""),
+            };
+            let untracked = format!("{foreign}ct state invalid,untracked ");
+            for (prefix, kind, priority, condition) in
+                [("", "nat", PRIORITY, ""), ("guard_", "filter", GUARD_PRIORITY, &*untracked)]
+            {
+                let _ = writeln!(text, "  chain {prefix}{hook} {{");
+                let _ = writeln!(text, "    type {kind} hook {hook} priority {priority}; policy accept;");
+                if !ipv6 {
+                    text.push_str("    meta nfproto ipv6 return\n");
+                }
+                let _ = writeln!(text, "    {condition}{local}{SYN_MATCH} jump {prefix}{chain}");
+                text.push_str("  }\n");
             }
-            let local = if chain == Chain::Inbound { "fib daddr type local " } else { "" };
-            let _ = writeln!(text, "    {local}{SYN_MATCH} jump {}", chain.as_str());
-            text.push_str("  }\n");
         }
         text.push_str("}\n");
         text
@@ -343,8 +409,16 @@ impl RedirectRules {
                 script.extend(elements(addresses, family).map(command));
             }
         }
-        (*before == Self { members: before.members.clone(), ..self.clone() }).then_some(script)
+        let (members, strict_members) = (before.members.clone(), before.strict_members.clone());
+        (*before == Self { members, strict_members, ..self.clone() }).then_some(script)
     }
+}
+
+fn iptables(rules: Vec<Rule>, family: Family) -> impl Iterator<Item = String> {
+    rules
+        .into_iter()
+        .filter(move |rule| rule.family().is_none_or(|only| only == family))
+        .flat_map(|rule| rule.iptables())
 }
 
 fn set_name(family: Family) -> String {
@@ -377,13 +451,14 @@ impl Rule {
             RuleMatch::Users(_)
             | RuleMatch::ToLoopbackDevice
             | RuleMatch::ForCaller
+            | RuleMatch::Arriving
             | RuleMatch::FromPorts(_)
             | RuleMatch::Ports(_) => None,
         })
     }
 
     /// Formats the rule for iptables. Several users or members, or more ports than fit into one rule, need several lines.
-    fn iptables(&self, chain: Chain) -> Vec<String> {
+    fn iptables(&self) -> Vec<String> {
         let (mut owners, mut targets) = (vec![String::new()], vec![String::new()]);
         let mut middle = String::new();
         for condition in &self.conditions {
@@ -397,6 +472,7 @@ impl Rule {
                 RuleMatch::ForCaller => {
                     middle += &format!(" -m connmark --mark {CALLER_MARK:#x}/{MARK_MASK:#x}");
                 }
+                RuleMatch::Arriving => middle += &format!(" -m mark --mark {ARRIVAL_MARK:#x}/{MARK_MASK:#x}"),
                 RuleMatch::FromPorts(from) => middle += &format!(" --sport {}:{}", from.start(), from.end()),
                 RuleMatch::From(net) => middle += &format!(" -s {net}"),
                 RuleMatch::To(net) => middle += &format!(" -d {net}"),
@@ -414,9 +490,9 @@ impl Rule {
             RuleAction::Return => "RETURN".to_owned(),
             RuleAction::Jump(to) => to.name().to_owned(),
             RuleAction::Redirect(port) => format!("REDIRECT --to-ports {port}"),
+            RuleAction::Drop => "DROP".to_owned(),
         };
-        let start = format!("-A {} -p tcp", chain.name());
-        let line = |owner: &String, target: &String| format!("{start}{owner}{middle}{target} -j {end}");
+        let line = |owner: &String, target: &String| format!("-p tcp{owner}{middle}{target} -j {end}");
         owners.iter().flat_map(|owner| targets.iter().map(move |target| line(owner, target))).collect()
     }
 
@@ -425,6 +501,7 @@ impl Rule {
         let verdict = match self.verdict {
             RuleAction::Return => "return".to_owned(),
             RuleAction::Jump(to) => format!("jump {to}"),
+            RuleAction::Drop => "drop".to_owned(),
             RuleAction::Redirect(port) if self.conditions.iter().any(is_tcp) => {
                 format!("redirect to :{port}")
             }
@@ -449,6 +526,7 @@ impl RuleMatch {
             },
             Self::ToLoopbackDevice => "oifname \"lo\"".to_owned(),
             Self::ForCaller => format!("ct mark & {MARK_MASK:#010x} == {CALLER_MARK:#010x}"),
+            Self::Arriving => format!("meta mark & {MARK_MASK:#010x} == {ARRIVAL_MARK:#010x}"),
             Self::FromPorts(ports) => format!("tcp sport {}-{}", ports.start(), ports.end()),
             Self::From(net) => format!("{} saddr {net}", ip(net)),
             Self::To(net) => format!("{} daddr {net}", ip(net)),
@@ -460,7 +538,7 @@ impl RuleMatch {
 }
 
 /// Splits the ports into lists that fit into one iptables rule.
-fn multiports(ports: &Ports) -> Vec<String> {
+pub(super) fn multiports(ports: &Ports) -> Vec<String> {
     let mut lists: Vec<String> = Vec::new();
     let mut slots_left = 0;
     for range in &ports.0 {

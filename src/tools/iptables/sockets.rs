@@ -1,6 +1,10 @@
 //! Reads the TCP sockets of this network namespace from the kernel: listeners and open connections.
 
-use std::{collections::BTreeSet, fs};
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    io::{BufRead as _, BufReader},
+};
 
 use super::{networks::Family, users::User};
 
@@ -33,6 +37,17 @@ impl Sockets {
     pub(super) fn read() -> Self {
         let texts = PROC_FILES.iter().filter_map(|list| fs::read_to_string(list).ok());
         Self(texts.flat_map(|text| text.lines().filter_map(socket).collect::<Vec<_>>()).collect())
+    }
+
+    /// Returns the ports of [`Self::public_listeners`]. The kernel lists the listeners first, so the connections are not read.
+    pub(super) fn public_ports() -> BTreeSet<u16> {
+        let listeners = |file| {
+            let sockets = BufReader::new(file).lines().map_while(Result::ok).filter_map(|line| socket(&line));
+            sockets.take_while(|socket| socket.state == SocketState::Listening)
+        };
+        let all =
+            Self(PROC_FILES.iter().filter_map(|list| File::open(list).ok()).flat_map(listeners).collect());
+        all.public_listeners().map(|socket| socket.port).collect()
     }
 
     /// Returns the users who listen on one of these ports.

@@ -1,4 +1,4 @@
-//! `outrigger iptables status`: compares the active rules with the expected rules.
+//! `outrigger iptables status`: compares the active rules with the expected rules, and tests them.
 
 use serde_json::{Value, json};
 
@@ -7,15 +7,18 @@ use super::{
     apply::{ChangeError, Ipv6, find_installed, is_ipv6_used},
     change::FirewallRules,
     from_config::{desired_rules, format_users, sidecar_users},
+    guards,
     networks::Family,
+    others::Others,
     parse::ParsedRules,
-    preserve,
+    preserve, proof, record,
     rules::RedirectRules,
     sockets::Sockets,
     tools::{FirewallBackend, Tool},
     users::User,
 };
 use outrigger_console::{columns::format_columns, exit, failure::Failure};
+use outrigger_net::capture::report::{Fault, OutboundFate, Report};
 
 /// Comparison for one IP version.
 struct Comparison {
@@ -53,8 +56,15 @@ pub(super) fn status(args: &StatusArgs, warnings: &mut Vec<String>) -> Result<(S
             comparison.problem =
                 preserve::difference(&wanted, backend, family).map(|problem| format!("{family}: {problem}"));
         }
+        if comparison.problem.is_none()
+            && comparison.backend.is_some_and(|place| !guards::is_installed(&wanted, place))
+        {
+            comparison.problem =
+                Some(format!("{family}: the rules for untracked connections are missing or differ"));
+        }
         comparison
     });
+    let report = test(&wanted, &versions);
     let users: Vec<User> = sidecar_users(&wanted, &Sockets::read()).collect();
     let mut problems: Vec<String> = versions.iter().filter_map(|version| version.problem.clone()).collect();
     let mut fix = "run `outrigger iptables apply` with the same flags".to_owned();
@@ -63,8 +73,24 @@ pub(super) fn status(args: &StatusArgs, warnings: &mut Vec<String>) -> Result<(S
             .push(format!("the sidecar runs as user {user}, but --uid is {}", format_users(&wanted.users)));
         fix.push_str(&format!(" and `--uid {}`", user.0));
     }
+    let is_equal = problems.is_empty();
+    // A difference of the rules has its own line, and an IP version is left out on request.
+    let faults =
+        report.faults().into_iter().filter(|fault| !matches!(fault, Fault::Missing(_) | Fault::Excluded(_)));
+    for fault in faults {
+        if problems.is_empty() {
+            fix = fault.remedy(wanted.outbound.unwrap_or_default());
+        }
+        problems.push(fault.to_string());
+    }
     let mut document = json!({
-        "equal": problems.is_empty(),
+        "equal": is_equal,
+        "observed": {
+            "not_verified": report.obstacle,
+            "outsiders": report.ports().iter().map(|(port, fate)| (port.to_string(), fate.as_str())).collect::<Value>(),
+            "listener_answers": !report.listening.is_empty(),
+            "calls": report.calls().map_or("not verified", OutboundFate::as_str),
+        },
         "sidecar_users": users.iter().map(|user| user.0).collect::<Vec<_>>(),
         "problems": problems,
         "mend": (!problems.is_empty()).then_some(&fix),
@@ -72,7 +98,9 @@ pub(super) fn status(args: &StatusArgs, warnings: &mut Vec<String>) -> Result<(S
     for version in &versions {
         document[version.family.as_str().to_lowercase()] = version.json();
     }
-    let text = args.output.format(&document, |_| text(&versions, &users, &problems, &fix));
+    let text = args
+        .output
+        .format(&document, |_| text(&versions, &users, &proof::describe(&report, &wanted), &problems, &fix));
     Ok((text, if problems.is_empty() { 0 } else { exit::UNHEALTHY }))
 }
 
@@ -91,7 +119,18 @@ pub(super) fn redirection_problem(
         .find_map(|family| compare(&installed, Some(wanted), tool.tool(), *family).problem))
 }
 
-fn text(versions: &[Comparison], users: &[User], problems: &[String], fix: &str) -> String {
+/// Tests the active rules. Without any, nothing is changed for a test, because the command may have been run on the wrong machine.
+fn test(wanted: &RedirectRules, [v4, v6]: &[Comparison; 2]) -> Report {
+    let Some(backend) = v4.backend else {
+        return Report { obstacle: Some("there are no rules to test".to_owned()), ..Report::default() };
+    };
+    let nft = backend == FirewallBackend::Nft;
+    let tool = ToolArgs { nft, no_nft: !nft, ipv6: false, no_ipv6: v6.backend.is_none() };
+    let _lock = record::test_lock();
+    proof::test(wanted, &tool, &Others::read(), proof::PATIENCE)
+}
+
+fn text(versions: &[Comparison], users: &[User], observed: &str, problems: &[String], fix: &str) -> String {
     let table =
         format_columns(["", "", "IN FORCE", "WANTED", ""], versions.iter().flat_map(Comparison::rows));
     let runs = if users.is_empty() {
@@ -105,7 +144,7 @@ fn text(versions: &[Comparison], users: &[User], problems: &[String], fix: &str)
         let problems: String = problems.iter().map(|problem| format!("PROBLEM: {problem}\n")).collect();
         format!("{problems}To fix it, {fix}.\n")
     };
-    format!("{table}\nThe sidecar {runs}.\n{found}")
+    format!("{table}\n{observed}\nThe sidecar {runs}.\n{found}")
 }
 
 fn is_redirected(installed: &[(FirewallBackend, FirewallRules)], family: Family) -> bool {

@@ -116,6 +116,45 @@ fn with_passthrough_only_the_application_port_is_redirected_by_default() {
 }
 
 #[test]
+fn no_chain_has_a_name_that_nft_0_9_takes_for_a_keyword() {
+    // `nft --check` of version 0.9.8 has accepted these.
+    const TRIED: &str = "inbound outbound prerouting output source replies hold held leaving arriving arrived published unmoved";
+    let rules = with_config("listeners: { transparent: true, preserve_source: true }", "--nft").0.unwrap();
+    let names: Vec<&str> =
+        rules.lines().filter_map(|line| line.strip_prefix("  chain ")?.strip_suffix(" {")).collect();
+    let untried: Vec<_> = names
+        .iter()
+        .filter(|name| !name.contains('_') && !TRIED.split(' ').any(|one| one == **name))
+        .collect();
+    assert!(names.len() > 13 && untried.is_empty(), "{untried:?}");
+}
+
+#[test]
+fn a_blocked_test_call_holds_a_list_of_hosts_back_but_never_ends_it() {
+    use outrigger_net::capture::{OutputFilter::*, report::*};
+    let after = |members, output_filter, fate| {
+        let rules = RedirectRules { members, ..RedirectRules::everything() };
+        let mut record = record::Record {
+            args: RuleArgs::default(),
+            rules,
+            modified: None,
+            output_filter,
+            container_stopped_at: None,
+        };
+        record.follow(&Report {
+            outbound: vec![Outbound { to: (STRANGERS[0], USUAL_PORT).into(), fate }],
+            ..Report::default()
+        });
+        record.output_filter
+    };
+    let narrow = || Some(std::collections::BTreeSet::new());
+    assert_eq!(after(narrow(), Compatible, OutboundFate::Blocked), Blocking);
+    assert_eq!(after(None, Compatible, OutboundFate::Blocked), Compatible);
+    assert_eq!(after(narrow(), Compatible, OutboundFate::Unanswered), Compatible);
+    assert_eq!(after(narrow(), Blocking, OutboundFate::Connected), Compatible);
+}
+
+#[test]
 fn a_non_transparent_sidecar_causes_a_warning() {
     let (result, warnings) = with_config("", "");
     assert!(result.is_ok());
@@ -265,6 +304,9 @@ fn a_mistake_that_could_change_the_rules_is_an_error_also_beside_unread_secrets(
 fn in_a_pod_only_inbound_calls_to_the_ports_of_its_sidecar_are_left_out() {
     let rules = printed("--nft --redirect-ssh --redirect-dns --mesh-port 15007");
     let by_port: Vec<&str> = rules.lines().filter(|line| line.contains("dport")).collect();
-    assert!(matches!(by_port[..], [one] if one.contains("{ 15001, 15006-15008, 15020 } return")), "{rules}");
+    assert!(
+        matches!(by_port[..], [one, guard] if one == guard && one.contains("{ 15001, 15006-15008, 15020 } return")),
+        "{rules}"
+    );
     assert!(!rules.contains("7946"), "{rules}");
 }

@@ -6,7 +6,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use super::{change::FirewallRules, neighbours::Neighbours, networks::Family, rules::TABLE};
+use super::{change::FirewallRules, networks::Family, rules::TABLE};
 
 /// Time to wait for the lock of iptables, in seconds.
 const LOCK_WAIT_SECONDS: &str = "5";
@@ -176,17 +176,6 @@ pub(super) fn backends() -> Vec<FirewallBackend> {
     }
     backends.push(FirewallBackend::Nft);
     backends
-}
-
-/// Reads the rules of the other firewalls. A tool that does not work here has no rules here.
-pub(super) fn read_neighbours(outbound: Option<u16>) -> Neighbours {
-    // Without a table as an argument, the tools create none.
-    let saved = ["iptables-save", "ip6tables-save"].map(|tool| run(tool, &[], "").unwrap_or_default());
-    Neighbours::parse(
-        &saved.concat(),
-        &run_words("nft", "--terse list ruleset").unwrap_or_default(),
-        outbound,
-    )
 }
 
 /// Listing the rules of iptables-legacy would create its table, which then processes every connection. So they are only

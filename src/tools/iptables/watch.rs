@@ -5,20 +5,24 @@ use std::{
     env,
     os::unix::process::CommandExt as _,
     process::Command,
+    sync::mpsc::{self, SyncSender},
+    thread,
     time::{Duration, SystemTime},
 };
 
 use super::{
     apply::ChangeError,
     events::Events,
-    from_config, install, preserve,
+    from_config, guards, install,
+    networks::Family,
+    preserve, proof,
     record::{self, Record},
     rules::RedirectRules,
     status, tailscale,
-    tools::{FirewallBackend, read_neighbours},
+    tools::FirewallBackend,
 };
 use outrigger_console::{failure::Failure, output::note};
-use outrigger_net::capture;
+use outrigger_net::capture::{self, report::report_file};
 use outrigger_rt::clock;
 use outrigger_types::Mono;
 
@@ -32,20 +36,38 @@ const CHECK_PAUSE: Duration = Duration::from_millis(200);
 const SETTLING_TIME: Duration = Duration::from_millis(300);
 
 /// Runs until the process is stopped, or cannot go on. Returns that error.
+#[expect(clippy::disallowed_methods, reason = "the scope owns the thread of the tests")]
 pub(super) fn watch() -> Failure {
     let events = match Events::new() {
         Ok(events) => events,
         Err(error) => return Failure::failed(format!("cannot follow the changes of the network: {error}")),
     };
+    // If it is full, the tests know already.
+    let (tests, checks) = mpsc::sync_channel(1);
+    thread::scope(|scope| {
+        match thread::Builder::new()
+            .name("tests".to_owned())
+            .spawn_scoped(scope, move || proof::routine::run(&checks))
+        {
+            Ok(_) => keep(&events, &tests),
+            Err(error) => Failure::failed(format!("cannot start the tests of the rules: {error}")),
+        }
+    })
+}
+
+fn keep(events: &Events, tests: &SyncSender<()>) -> ! {
+    let mut stopped = 0;
     let program = env::current_exe().unwrap_or_default();
     let (mut checked_at, mut next_check, mut said) = (Mono::ZERO, Mono::ZERO, Vec::new());
     loop {
         // After an upgrade, this version would undo what the new one applies.
         if env::current_exe().is_ok_and(|running| running != program) {
+            // A test must not be cut off.
+            let _lock = record::test_lock();
             let _ = Command::new(&program).args(env::args_os().skip(1)).exec();
         }
         let (checks, mut warnings) = (clock::now() >= next_check, Vec::new());
-        let pause = round(&events, checks, &mut warnings).unwrap_or_else(|error| {
+        let pause = round(events, checks, &mut stopped, &mut warnings).unwrap_or_else(|error| {
             warnings.push(format!("{error}; trying again"));
             TICK
         });
@@ -56,6 +78,7 @@ pub(super) fn watch() -> Failure {
         if checks {
             (checked_at, said) = (clock::now(), Vec::new());
             next_check = checked_at.after(pause);
+            let _ = tests.try_send(());
         }
         said.extend(warnings);
         if events.wait(next_check.since(clock::now()).min(TICK)) {
@@ -65,7 +88,13 @@ pub(super) fn watch() -> Failure {
 }
 
 /// Follows the files. If it `checks`, it also compares the active rules with the record. Returns the time until the next check.
-fn round(events: &Events, checks: bool, warnings: &mut Vec<String>) -> Result<Duration, ChangeError> {
+/// `stopped` is the number of packets from containers that were stopped at the last check.
+fn round(
+    events: &Events,
+    checks: bool,
+    stopped: &mut u64,
+    warnings: &mut Vec<String>,
+) -> Result<Duration, ChangeError> {
     let _lock = record::lock();
     events.watch(&capture::applied_file());
     let Some(mut record) = Record::read() else {
@@ -77,18 +106,30 @@ fn round(events: &Events, checks: bool, warnings: &mut Vec<String>) -> Result<Du
     };
     let before = record.clone();
     follow_configuration(&mut record, warnings);
+    if let Ok(Some(report)) = capture::read(&report_file()) {
+        record.follow(&report);
+    }
     if checks {
-        record.rules.neighbours = read_neighbours(record.rules.outbound);
+        let count = guards::stopped_packets(&record.rules, &record.args.tool);
+        if count != std::mem::replace(stopped, count) && count > 0 {
+            record.container_stopped_at = Some(clock::wall_ms() / 1000);
+        }
     }
     record.rules.request_file.iter().for_each(|file| events.watch(file));
-    from_config::read_members(&mut record.rules, warnings);
+    from_config::read_members(&mut record.rules, record.output_filter, warnings);
     let mut has_changed = record.rules != before.rules;
     if has_changed && !(record.args.tool.nft && change_members(&before.rules, &record.rules)) {
         install::rules(&mut record, warnings)?;
     } else if checks {
         has_changed |= restore(&mut record, warnings)?;
     }
-    if has_changed || record.modified != before.modified {
+    if checks || record.rules.strict_members != before.rules.strict_members {
+        warnings.extend(
+            guards::restore(&record.rules, &record.args.tool).err().as_ref().map(install::guard_warning),
+        );
+    }
+    let notes = |record: &Record| (record.modified, record.output_filter, record.container_stopped_at);
+    if has_changed || notes(&record) != notes(&before) {
         install::save(&record, warnings);
     }
     Ok(if record.args.tool.nft { ROUTINE } else { TICK })
@@ -103,14 +144,19 @@ fn restore(record: &mut Record, warnings: &mut Vec<String>) -> Result<bool, Chan
     }
     tailscale::exempt_loopback(true)?;
     if record.rules.preserves_source {
-        preserve::restore(&record.rules, record.args.tool.backend(), record.args.tool.families())?;
+        // A machine without `tc` must still get its other checks.
+        let tool = &record.args.tool;
+        let restored = preserve::restore(&record.rules, tool.place_of(Family::V4), tool.families());
+        warnings.extend(restored.err().as_ref().map(install::preserve_warning));
     }
     Ok(false)
 }
 
 /// Changes the sets of nft, if nothing else differs. Returns whether it has.
 fn change_members(before: &RedirectRules, after: &RedirectRules) -> bool {
-    after.nft_change_of_members(before).is_some_and(|script| FirewallBackend::Nft.write(&script).is_ok())
+    after
+        .nft_change_of_members(before)
+        .is_some_and(|script| script.is_empty() || FirewallBackend::Nft.write(&script).is_ok())
 }
 
 fn follow_configuration(record: &mut Record, warnings: &mut Vec<String>) {

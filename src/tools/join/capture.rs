@@ -3,8 +3,9 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use super::{file::DNS_PORT, machine::Machine};
-use outrigger_console::output::note_text;
+use super::{file::DNS_PORT, machine::Machine, setup::read_configuration};
+use outrigger_config::{Config, exposure_remedy};
+use outrigger_console::{failure::Failure, output::note_text};
 use outrigger_iptables::{
     preview,
     units::{self, DIRECTORY as UNITS, DROP_IN},
@@ -39,6 +40,19 @@ pub(super) fn prepare_start(machine: &Machine) -> String {
     )
 }
 
+/// Checks that the firewall's rules can be written, before an invitation is used up.
+///
+/// # Errors
+/// If a tool is missing.
+pub(super) fn check_tools(machine: &Machine) -> Result<(), Failure> {
+    let missing = if machine.capture { preview::missing_tools(machine.app.as_ref()) } else { Vec::new() };
+    if missing.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::failed(format!("--capture needs {}; nothing was changed", missing.join(" and ")))
+        .with_hint("install what is missing, and run this command again"))
+}
+
 /// Returns `machine` with what `init` and `join` find out about it for `--capture`.
 pub(super) fn inspected(machine: &Machine) -> Machine {
     let mut ssh_ports = if machine.capture { preview::ssh_ports() } else { BTreeSet::new() };
@@ -46,9 +60,14 @@ pub(super) fn inspected(machine: &Machine) -> Machine {
     Machine { ssh_ports, has_watch: machine.capture, ..machine.clone() }
 }
 
-/// Prints the warnings about other firewalls, and returns the lines that say which ports the start will close.
+/// Prints the warnings about open ports and other firewalls, and returns the lines that say which ports the start will close.
 pub(super) fn consequences(machine: &Machine) -> String {
     if !machine.capture {
+        if let Some(warning) =
+            read_configuration(&machine.layout().file()).ok().as_ref().and_then(exposure_warning)
+        {
+            note_text(&format!("warning: {warning}\n"));
+        }
         return String::new();
     }
     let (closed, warnings) = preview::closed_ports(&machine.layout().file());
@@ -61,9 +80,20 @@ pub(super) fn consequences(machine: &Machine) -> String {
     format!(
         "closes:         {closed}\n                \
          from the start on, only members reach this machine's TCP ports; its own containers are no members\n\
-         stays open:     SSH ({}), DNS, 7946-7947, 15000-15020, and what you add to `mtls.open_ports`\n",
+         stays open:     SSH ({}), DNS, 7946-7947, 15000-15020, and what you add to `mtls.open_ports`\n\
+         not verified:   the rules come with the start; `outrigger status` then shows what test connections find\n",
         ssh.join(", ")
     )
+}
+
+/// Warns if the application of `config` listens now where callers bypass strict mutual TLS.
+pub fn exposure_warning(config: &Config) -> Option<String> {
+    let application = config.uncaptured_application().filter(|_| config.listeners.mtls.is_strict())?;
+    let address = outrigger_net::exposed_at(application)?;
+    Some(format!(
+        "the application listens at {address}, where callers bypass mutual TLS and the access rules\n  help: {}",
+        exposure_remedy(address.port())
+    ))
 }
 
 /// The commands for root, one on each line.

@@ -70,6 +70,7 @@ pub struct JoinArgs {
 /// # Errors
 /// Nothing was written.
 pub fn join(args: &JoinArgs) -> Result<(), Failure> {
+    capture::check_tools(&args.machine)?;
     let placed = Placed::new(&args.machine)?;
     let args = &JoinArgs { machine: capture::inspected(&placed.machine), ..args.clone() };
     let layout = args.machine.layout();

@@ -20,6 +20,7 @@ mod waiting;
 use outrigger_types::SERVER_SERVICE;
 
 pub use self::{
+    capture::exposure_warning,
     init::{InitArgs, init},
     invite::{InviteArgs, invite},
     join::{JoinArgs, join},

@@ -316,6 +316,7 @@ def check_one_set(home):
     with path_with(nft="echo 'Error: Could not process rule: Operation not supported' >&2; exit 1") as path:
         code, said, warned = machine.outrigger("apply", path=path)
         check(code == 0 and "OUTRIGGER_INBOUND" in str(machine.ours()), "where nft fails, `apply` uses iptables", said + warned)
+        check("using iptables, because `nft` failed" in warned, "  and says so", warned)
     for flags, other in ((["--no-nft"], "nft"), ([], "iptables")):
         machine.iptables("apply", "--no-nft")
         both = machine.outrigger("print", "--nft")[1]

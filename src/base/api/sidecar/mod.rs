@@ -30,8 +30,8 @@ pub use self::{
         EndpointCounts, EndpointGroup, RequestCounts, Service, ServiceCalls, ServiceEndpoint, ServiceList,
     },
     status::{
-        KeyspaceUsage, ListenerAddresses, RunningStatus, Status, StoreSummary, TokenIssuer, WaitingState,
-        WaitingStatus,
+        CaptureStatus, CapturedPort, KeyspaceUsage, ListenerAddresses, RunningStatus, Status, StoreSummary,
+        TokenIssuer, WaitingState, WaitingStatus,
     },
 };
 pub use crate::findings::{ConfigFinding, ConfigFindings, RejectionFindings, RelatedPosition};

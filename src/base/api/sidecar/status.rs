@@ -69,6 +69,36 @@ pub struct RunningStatus {
     pub keyspaces: Option<KeyspaceUsage>,
     /// Members of the mesh; null without one.
     pub members: Option<MemberCounts>,
+    /// What test connections have shown about the firewall's rules; null without `listeners.transparent`.
+    pub capture: Option<CaptureStatus>,
+}
+
+/// The results of the last test of capture.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct CaptureStatus {
+    /// When it ran (RFC 3339); null if there is no current result.
+    pub tested_at: Option<String>,
+    /// Why some or all connections were not tried.
+    pub not_verified: Option<String>,
+    /// What becomes of a program's call to a member: `redirected`, `not redirected`, `dropped`, `blocked` or `not verified`.
+    pub outbound: String,
+    /// The captured ports that were tested.
+    pub ports: Vec<CapturedPort>,
+}
+
+/// What callers find at a captured port.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct CapturedPort {
+    /// Its number.
+    pub port: u16,
+    /// For a caller without a sidecar: `redirected` to this sidecar, `dropped`, `open`, `not redirected` or `not verified`.
+    pub outsiders: String,
+    /// For a member that the access rules allow: `served`, `blocked` or `not verified`.
+    pub members: String,
 }
 
 /// Bound addresses of the listeners.

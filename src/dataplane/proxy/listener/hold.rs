@@ -28,7 +28,7 @@ use crate::{
     },
     stream::passthrough::{self, DEFAULT_HTTP_PORT, PassthroughPlan},
 };
-use outrigger_net::{DialError, HeldSyn, SynGate};
+use outrigger_net::{DialError, HeldSyn, SynGate, capture::report::STRANGERS};
 use outrigger_rt::{DrainWatch, Phase, clock};
 use outrigger_snapshot::MeshSnapshot;
 use outrigger_types::{Direction, Flag};
@@ -68,7 +68,9 @@ pub(super) fn start(
                     syn = gate.next() => syn?,
                     () = drain.reached(Phase::Draining) => return Ok(()),
                 };
-                if syn.destination().port() != DEFAULT_HTTP_PORT {
+                if syn.destination().port() != DEFAULT_HTTP_PORT
+                    && !STRANGERS.contains(&syn.destination().ip())
+                {
                     drop(workers[worker_of(syn.client(), workers.len())].try_send(syn));
                 }
             }

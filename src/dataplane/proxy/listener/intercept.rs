@@ -72,6 +72,9 @@ pub(crate) async fn admit(
     let Some(destination) = original_destination(limits, stream, peer, side) else {
         return InterceptAction::Http(None);
     };
+    if net::capture::report::STRANGERS.contains(&destination.ip()) {
+        return InterceptAction::Refused;
+    }
     if side == Direction::Inbound && limits.preserve_source {
         if is_on_behalf_of_caller(stream, peer) {
             return InterceptAction::Refused;

@@ -125,6 +125,10 @@ catalogue! {
         AddressClosed = "address-closed", Warning, [Outbound], Logged,
             "calls to {} fail: it is the address of a strict member that is away, and gets no plaintext",
             "start the sidecar of NODE; if that machine has gone for good, `outrigger members remove SERVICE/NODE` opens the address";
+        /// Without capture, the application listens at an address that other machines can call, so they can bypass the sidecar. If
+        /// that is intended, or a firewall closes the port, list it in `mtls.open_ports`. In a pod, this is a note.
+        ApplicationExposed = "application-exposed", Warning, [], Logged,
+            ", where callers bypass mutual TLS and the access rules, unless a firewall stops them", "";
         /// This sidecar has recently denied a caller. For fewer than five requests, or if others of that caller are allowed, this is a
         /// note. `status --all` shows it as `calls-denied`.
         CallersDenied = "callers-denied", Warning, [], Counted, "", "";
@@ -148,14 +152,30 @@ catalogue! {
         ListenerFull = "listener-full", Warning, [Inbound, Outbound], Logged,
             "a listener has reached `max_connections`: new clients replace idle HTTP connections, or are rejected",
             "raise `max_connections` of the listener, or find the client that keeps so many connections";
-        /// The sidecar has `listeners.dns`, as after `--capture`, but its firewall rules for IPv4 are gone. Nothing protects the ports
-        /// of the machine.
+        /// The firewall rules of [capture](capture.md) are gone, or a [test connection](capture.md#tests-of-the-rules) has got past
+        /// them. The message names the ports that it has reached.
         CaptureMissing = "capture-missing", Error, [Outbound], Logged,
-            "the firewall redirects nothing: other machines reach this one without mutual TLS and access rules, its programs call \
+            "the firewall redirects nothing: mutual TLS and access rules do not protect this machine's ports, its programs call \
              others in plaintext, and names of the mesh do not resolve",
             "restart the sidecar's unit, or run `outrigger iptables apply -c FILE`; then find the program that removes firewall rules";
-        /// [`listeners.preserve_source`](capture.md#preserve-the-source-address) lacks its capability or its rules, some members are
-        /// not captured, or the machine's [outbound rules](capture.md#outbound-rules) conflict with capture. The message says which.
+        /// The kernel [does not track](capture.md#untracked-connections) connections that should be captured, so they are dropped.
+        /// The message names the ports, and a rule that may be the cause.
+        CaptureUntracked = "capture-untracked", Error, [], Logged, "", "";
+        /// The application listens, but does not answer a test connection that the sidecar has opened as for a member.
+        CaptureBlocked = "capture-blocked", Error, [Inbound], Logged,
+            "members do not reach port {}: a test connection from the sidecar got no answer",
+            "let the firewall accept all packets on the loopback interface, and check that the application accepts connections";
+        /// The kernel's [table of connections](capture.md#the-table-of-connections) is at least 90 % full.
+        ConntrackFull = "conntrack-full", Warning, [], Logged, "; at that limit it drops new ones, captured or not",
+            "raise `net.netfilter.nf_conntrack_max` with `sysctl`, on the host if this is a container";
+        /// In the last 10 minutes, the firewall has stopped the plaintext call of a [container](capture.md#containers-on-the-machine)
+        /// to a member that would have rejected it.
+        ContainersStopped = "containers-stopped", Warning, [], Logged,
+            "a container on a bridge has called a member that requires mutual TLS; such calls are not captured, and were stopped here",
+            "";
+        /// [`listeners.preserve_source`](capture.md#preserve-the-source-address) lacks its capability or its rules, some members or
+        /// ports are not captured, or the machine's [outbound rules](capture.md#outbound-rules) block a test call. The message says
+        /// which.
         CaptureIncomplete = "capture-incomplete", Warning, [], Logged, "",
             "give the sidecar CAP_NET_RAW, and run `outrigger iptables apply -c FILE`; `outrigger iptables status -c FILE` shows what \
              is missing";

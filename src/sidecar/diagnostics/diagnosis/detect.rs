@@ -1,6 +1,7 @@
 //! Turns observations into findings. A detector looks at its own observations only; `explains` knows what follows from what.
 
 mod calls;
+mod capture;
 mod mesh;
 mod queue;
 pub(super) mod settings;
@@ -18,6 +19,7 @@ use outrigger_types::kubernetes::is_of_cluster;
 pub(super) fn at_sidecar(seen: &Observations) -> Vec<Finding<'_>> {
     let mut found = Findings { seen, all: Vec::new() };
     sidecar::detect(&mut found);
+    capture::detect(&mut found);
     mesh::detect(&mut found);
     calls::detect(&mut found);
     settings::detect(&mut found);

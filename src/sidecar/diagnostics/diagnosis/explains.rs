@@ -68,7 +68,7 @@ pub(super) static RULES: &[Rule] = &[
     Rule(at(Observer, &[StoreNoQuorum, StoreUnreachable]), Voids, at(Observer, &[StoreFewVoters])),
     Rule(at(Observer, &[ApplicationUnreachable]), Voids, at(Observer, &[ApplicationUnhealthy, ApplicationFailing, ApplicationHanging])),
     Rule(at(Instance, &[Answering]), Voids, at(Instance, ENDPOINT).when(may_be_long_polls)),
-    Rule(at(Observer, &[Stopping]), Voids, at(Observer, &[CaptureMissing, CaptureIncomplete])),
+    Rule(at(Observer, &[Stopping]), Voids, at(Observer, &[CaptureMissing, CaptureUntracked, CaptureBlocked, CaptureIncomplete])),
 
     // While requests get through a queue, what waiting does to them says nothing about an instance.
     Rule(at(Called, &[InstancesNeeded]).when(is_moving), Voids, at(Provider, &[EndpointSlow, EndpointLate])),
@@ -96,6 +96,8 @@ pub(super) static RULES: &[Rule] = &[
     Rule(at(Observer, &[TokenKeysMissing]), Explains, at(Observer, &[CallsRejected]).when(is_inbound)),
     Rule(at(Observer, &[CallsTimedOut, ProtocolMismatch]).when(is_inbound), Explains, at(Observer, &[ApplicationFailing])),
     Rule(at(Observer, &[CaptureMissing, CaptureIncomplete]).when(limits_capture), Explains, at(Observer, &[HostsUnchecked])),
+    Rule(at(Observer, &[CaptureUntracked]), Explains, at(Observer, &[CaptureBlocked, CaptureIncomplete, HostsUnchecked])),
+    Rule(at(Observer, &[ApplicationHanging, ConntrackFull]), Explains, at(Observer, &[CaptureBlocked])),
     Rule(at(Observer, &[HostsDenied]), Explains, at(Observer, &[ApplicationFailing, CallersAffected])),
 
     // Machines that run, but fail their handshakes.
@@ -331,6 +333,7 @@ fn limits_capture(finding: &Finding<'_>) -> bool {
     matches!(
         finding.fact,
         Fact::Capture(CaptureGap::AllRules | CaptureGap::Members | CaptureGap::OutboundRule(_))
+            | Fact::Tested(outrigger_net::capture::report::Fault::Blocked)
     )
 }
 

@@ -9,7 +9,7 @@ use super::{
 use outrigger_api::sidecar::Condition;
 use outrigger_journal::RejectedClient;
 use outrigger_membership::JoinObstacle;
-use outrigger_net::Link;
+use outrigger_net::{Link, capture::report::Fault};
 use outrigger_process::{changes::Change, state::AbsentMachine};
 use outrigger_store::QuotaUse;
 use outrigger_trust::core::meetings::{LockedOut, WrongClock};
@@ -47,6 +47,10 @@ pub(crate) enum Fact<'a> {
     Names(&'a [String]),
     Reported(&'a Condition),
     Capture(CaptureGap),
+    Tested(&'a Fault),
+    /// The entries in the kernel's table of connections, and their limit.
+    Tracked(u64, u64),
+    Exposed(SocketAddr),
     Disk(&'a Disk),
     Expiry(&'a Expiry),
     UnusableFiles(&'a str),

@@ -26,7 +26,7 @@ use outrigger_api::{
 use outrigger_identity::Expiring;
 use outrigger_journal::RejectedClient;
 use outrigger_membership::JoinObstacle;
-use outrigger_net::Link;
+use outrigger_net::{Link, capture::report::Fault};
 use outrigger_process::{changes::Change, state::AbsentMachine};
 use outrigger_store::{DiskProblem, Warnings};
 use outrigger_trust::core::meetings::{LockedOut, WrongClock};
@@ -72,6 +72,8 @@ observed! {
         connections: Vec<ConnectionCounts>,
         denied_callers: Vec<DeniedCaller>,
         rejected_clients: Vec<RejectedClient>,
+        /// Those of their addresses that are members'.
+        rejected_members: Vec<String>,
         hosts: Option<Hosts>,
         /// Newest first.
         changes: Vec<Change>,
@@ -92,6 +94,7 @@ observed! {
         started: Time,
         is_pod: bool,
         inbound_port: Option<u16>,
+        outbound_port: Option<u16>,
         /// What it waits for before it is ready.
         awaited: Option<String>,
         awaits_application: bool,
@@ -103,6 +106,15 @@ observed! {
         has_full_listener: bool,
         has_open_admin: bool,
         capture_gap: Option<CaptureGap>,
+        /// What test connections have found wrong.
+        capture_faults: Vec<Fault>,
+        /// The port of an application that listens, and does not answer the connections for members.
+        silent_application: Option<u16>,
+        /// The entries in the kernel's table of connections, and their limit.
+        tracked_connections: Option<(u64, u64)>,
+        container_stopped_at: Option<Time>,
+        /// Where other machines can call the application past the sidecar.
+        exposed_at: Option<SocketAddr>,
         disks: Vec<Disk>,
         refused_configuration: Option<Error>,
         pending_restart: Vec<String>,
@@ -270,7 +282,7 @@ pub(crate) enum CaptureGap {
     Members,
     /// The hosts outside the mesh, although there is a list of allowed ones.
     Hosts,
-    /// A rule of the machine's own firewall for the outbound listener at this port.
+    /// A rule of the machine's own firewall for the outbound listener at this port. Only from release 0.5.
     OutboundRule(u16),
     Capability,
     SourceRules,

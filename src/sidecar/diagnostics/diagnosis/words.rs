@@ -43,6 +43,7 @@ pub(super) fn describe(group: &[&Finding<'_>], view: View) -> (String, String) {
             )
         }
         Fact::Outage(_) if view == View::Sidecar => calls::some_out(group),
+        Fact::Tested(_) | Fact::Exposed(_) => distinct(group, view),
         Fact::Link(_) | Fact::Denial(_) | Fact::Client(_) | Fact::Absent(_) | Fact::Behind(_) => {
             distinct(group, view)
         }
@@ -79,6 +80,11 @@ fn text(finding: &Finding<'_>, view: View) -> String {
         Fact::Names(names) => lead + &first_of(names, 10, ", "),
         Fact::Reported(condition) => condition.text.clone(),
         Fact::Capture(gap) => capture(gap),
+        Fact::Tested(fault) => fault.to_string(),
+        Fact::Tracked(count, limit) => {
+            format!("the kernel tracks {count} of at most {limit} connections{lead}")
+        }
+        Fact::Exposed(address) => format!("the application listens at {address}{lead}"),
         Fact::Disk(disk) => {
             format!("{} of disk space left for {subject}", bytesize::ByteSize(disk.free).display().si())
         }

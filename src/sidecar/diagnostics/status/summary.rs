@@ -55,6 +55,7 @@ pub(crate) fn running(parts: &Parts, conditions: &Conditions) -> Status {
         store: parts.store.as_ref().and_then(Store::status).zip(seen.member.store_role).map(store_summary),
         keyspaces: parts.store.as_ref().and_then(keyspace_usage),
         members: parts.membership.as_ref().map(|handle| member_summary(&handle.view())),
+        capture: conditions.capture(),
     }))
 }
 

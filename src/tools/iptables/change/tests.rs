@@ -69,7 +69,11 @@ fn only_the_members_are_redirected_and_their_sets_change_in_place() {
     assert_eq!(Some(FirewallRules::Table(before.nft(true)).elements()), before.members);
     let mut lines = before.iptables(Chain::Outbound, Family::V4);
     lines.retain(|line| line.contains("REDIRECT"));
-    assert_eq!(lines, ["-A OUTRIGGER_OUTBOUND -p tcp -d 10.0.0.1/32 -j REDIRECT --to-ports 15001"]);
+    assert_eq!(
+        lines,
+        ["192.0.0.170", "10.0.0.1"]
+            .map(|ip| format!("-A OUTRIGGER_OUTBOUND -p tcp -d {ip}/32 -j REDIRECT --to-ports 15001"))
+    );
     assert_eq!(
         after.nft_change_of_members(&before).unwrap(),
         "add element inet outrigger members_ipv4 { 10.0.0.2 }\ndelete element inet outrigger members_ipv6 { fd00::1 }\n"

@@ -15,6 +15,7 @@ fn ipv4_rules_redirect_all_traffic_except_the_exclusions() {
 -A OUTRIGGER_INBOUND -p tcp -j REDIRECT --to-ports 15006
 -A OUTRIGGER_OUTBOUND -p tcp -m owner --uid-owner 1337 -o lo --sport 61000:65535 -j RETURN
 -A OUTRIGGER_OUTBOUND -p tcp -m owner --uid-owner 1337 -o lo ! -d 127.0.0.0/8 -j OUTRIGGER_INBOUND
+-A OUTRIGGER_OUTBOUND -p tcp -d 192.0.0.170/32 -j REDIRECT --to-ports 15001
 -A OUTRIGGER_OUTBOUND -p tcp -o lo -j RETURN
 -A OUTRIGGER_OUTBOUND -p tcp -m owner --uid-owner 1337 -j RETURN
 -A OUTRIGGER_OUTBOUND -p tcp -d 127.0.0.0/8 -j RETURN
@@ -32,6 +33,7 @@ fn ipv6_rules_redirect_all_traffic_except_the_exclusions() {
 -A OUTRIGGER_INBOUND -p tcp -j REDIRECT --to-ports 15006
 -A OUTRIGGER_OUTBOUND -p tcp -m owner --uid-owner 1337 -o lo --sport 61000:65535 -j RETURN
 -A OUTRIGGER_OUTBOUND -p tcp -m owner --uid-owner 1337 -o lo ! -d ::1/128 -j OUTRIGGER_INBOUND
+-A OUTRIGGER_OUTBOUND -p tcp -d 100::2/128 -j REDIRECT --to-ports 15001
 -A OUTRIGGER_OUTBOUND -p tcp -o lo -j RETURN
 -A OUTRIGGER_OUTBOUND -p tcp -m owner --uid-owner 1337 -j RETURN
 -A OUTRIGGER_OUTBOUND -p tcp -d ::1/128 -j RETURN
@@ -49,10 +51,17 @@ fn nft_rules_redirect_all_traffic_except_the_exclusions() {
     tcp dport { 22, 7946-7947, 15000-15020 } return comment "own ports, SSH, --skip-inbound"
     meta l4proto tcp redirect to :15006 comment "redirect to the inbound listener"
   }
+  chain guard_inbound {
+    meta mark & 0x000000ff == 0x0000009f return comment "from the sidecar, for a member"
+    tcp dport { 22, 7946-7947, 15000-15020 } return comment "own ports, SSH, --skip-inbound"
+    drop comment "cannot be redirected"
+  }
   chain outbound {
     meta skuid 1337 oifname "lo" tcp sport 61000-65535 return comment "already passed the inbound listener"
     meta skuid 1337 oifname "lo" ip daddr != 127.0.0.0/8 jump inbound comment "calls of a service to itself pass the inbound listener"
     meta skuid 1337 oifname "lo" ip6 daddr != ::1/128 jump inbound comment "calls of a service to itself pass the inbound listener"
+    ip daddr 192.0.0.170/32 meta l4proto tcp redirect to :15001 comment "test calls of outrigger iptables"
+    ip6 daddr 100::2/128 meta l4proto tcp redirect to :15001 comment "test calls of outrigger iptables"
     oifname "lo" return comment "local connections"
     meta skuid 1337 return comment "connections from the sidecar"
     ip daddr 127.0.0.0/8 return comment "loopback, link-local addresses, metadata services"
@@ -64,13 +73,35 @@ fn nft_rules_redirect_all_traffic_except_the_exclusions() {
     tcp dport { 22, 53, 7946-7947, 15000-15020 } return comment "own ports, SSH, DNS, --skip-outbound"
     meta l4proto tcp redirect to :15001 comment "redirect to the outbound listener"
   }
+  chain guard_outbound {
+    ip daddr 192.0.0.170/32 drop comment "cannot be redirected"
+    ip6 daddr 100::2/128 drop comment "cannot be redirected"
+    oifname "lo" return comment "local connections"
+    meta skuid 1337 return comment "connections from the sidecar"
+    ip daddr 127.0.0.0/8 return comment "loopback, link-local addresses, metadata services"
+    ip daddr 169.254.0.0/16 return comment "loopback, link-local addresses, metadata services"
+    ip daddr 168.63.129.16/32 return comment "loopback, link-local addresses, metadata services"
+    ip6 daddr ::1/128 return comment "loopback, link-local addresses, metadata services"
+    ip6 daddr fe80::/10 return comment "loopback, link-local addresses, metadata services"
+    ip6 daddr fd00:ec2::254/128 return comment "loopback, link-local addresses, metadata services"
+    tcp dport { 22, 53, 7946-7947, 15000-15020 } return comment "own ports, SSH, DNS, --skip-outbound"
+    drop comment "cannot be redirected"
+  }
   chain prerouting {
     type nat hook prerouting priority -110; policy accept;
     fib daddr type local tcp flags & (fin | syn | rst | ack) == syn jump inbound
   }
+  chain guard_prerouting {
+    type filter hook prerouting priority -150; policy accept;
+    iifname != "lo" ct state invalid,untracked fib daddr type local tcp flags & (fin | syn | rst | ack) == syn jump guard_inbound
+  }
   chain output {
     type nat hook output priority -110; policy accept;
     tcp flags & (fin | syn | rst | ack) == syn jump outbound
+  }
+  chain guard_output {
+    type filter hook output priority -150; policy accept;
+    ct state invalid,untracked tcp flags & (fin | syn | rst | ack) == syn jump guard_outbound
   }
 }
 "#;
@@ -80,7 +111,7 @@ fn nft_rules_redirect_all_traffic_except_the_exclusions() {
 #[test]
 fn nft_rules_skip_ipv6_when_it_is_disabled() {
     let script = RedirectRules::everything().nft(false);
-    assert_eq!(script.matches("meta nfproto ipv6 return").count(), 2, "{script}");
+    assert_eq!(script.matches("meta nfproto ipv6 return").count(), 4, "{script}");
     assert!(!script.contains("ip6 "), "{script}");
 }
 

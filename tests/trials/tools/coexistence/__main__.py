@@ -7,10 +7,10 @@ Needs root, apt-get, systemd, dbus, dnsmasq, nft, iptables, conntrack, tcpdump, 
 from harness import cases
 from harness.needs import need_root, need_tools, skip
 from harness.releases import last_release
-from tools.coexistence import lifecycle, matrix, rules
+from tools.coexistence import hosts, lifecycle, matrix, rules
 from tools.coexistence.site import PACKAGES, package_files
 
-CASES = [*lifecycle.CASES, *matrix.CASES, *rules.CASES]
+CASES = [*lifecycle.CASES, *matrix.CASES, *rules.CASES, *hosts.CASES]
 
 if __name__ == "__main__":
     only = cases.options(__doc__, CASES).parse_args().only

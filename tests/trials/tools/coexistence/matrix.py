@@ -5,8 +5,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from harness.cases import Case
-from tools.capture_guide import add_service
-from tools.coexistence.site import APP, CLOSED, ONCE, OTHER, SHOP, UNMESHED, WEB, Site
+from tools.capture_guide import add_service, follow
+from tools.coexistence.site import APP, CLOSED, ONCE, OTHER, OUTSIDE, SHOP, UNMESHED, WEB, Site
 
 NFTABLES = """cat > /etc/nftables.conf <<END
 flush ruleset
@@ -87,6 +87,7 @@ def check_cell(site: Site, name: str) -> None:
         site.soon(lambda: container_gets(site, name, address), "a container reaches another")
     site.misses(site.outside, APP, OTHER, *closed)
     site.misses(site.web, *closed)
+    site.agrees({8080: "redirected served", 9090: "redirected served", 9091: "redirected not verified"})
 
 
 def check_containers(site: Site, engine: str, options: str) -> None:
@@ -108,6 +109,30 @@ def check_containers(site: Site, engine: str, options: str) -> None:
     check_cell(site, engine)
 
 
+def check_calls_to_members(site: Site, engine: str) -> None:
+    shop, web, site.step = site.shop, site.web, "calls of a container to a member"
+    web.serve(9090)
+    site.leaks_nothing(lambda: site.check(not container_gets(site, engine, f"{WEB}:8080"), "the call fails"), 8080)
+    site.soon(lambda: "containers-stopped" in shop.status() and "--network host" in shop.status(), "the status says why", shop.status)
+    call = f"{engine} run --rm --pull never --network host shop /busybox timeout 3 /busybox wget -qO- http://{WEB}:8080/"
+    site.soon(lambda: shop.succeeds(call), "it works with `--network host`", lambda: shop.attempt(call).stdout)
+    web.configure("mtls.open_ports", "[9090]")
+    site.soon(lambda: container_gets(site, engine, f"{WEB}:9090"), "it works at a port that the member opens")
+    site.check(not container_gets(site, engine, f"{WEB}:8080"), "and only there")
+
+
+def check_names(site: Site) -> None:
+    """The recipe of the guide leaves containers the name servers of the machine."""
+    shop, site.step = site.shop, "dnsmasq"
+    add_service(site.outside, "names", f"dnsmasq -k -C /dev/null -R -h -z -a {OUTSIDE} --address=/inner.test/{OUTSIDE}")
+    shop.run(f"systemctl disable --now names; mkdir -p /etc/dnsmasq.d; echo nameserver {OUTSIDE} > /etc/resolv.conf")
+    add_service(shop, "dnsmasq", "dnsmasq -k -C /dev/null -h -z -a 127.0.0.1 -7 /etc/dnsmasq.d")
+    follow(shop, "With dnsmasq")
+    site.reaches(shop, "web.mesh", "inner.test:8080")
+    lookup = "docker run --rm --pull never shop /busybox timeout 5 /busybox nslookup -type=a inner.test"
+    site.check(f"Address: {OUTSIDE}\n" in (said := shop.attempt(lookup).stdout), "a container resolves the names of its network", said)
+
+
 def first(site: Site, name: str, options: str) -> None:
     start(site, name)
     site.reaches(site.outside, APP, OTHER)
@@ -115,6 +140,9 @@ def first(site: Site, name: str, options: str) -> None:
     check_cell(site, name)
     if NEIGHBOURS[name].is_engine:
         check_containers(site, name, options)
+        check_calls_to_members(site, name)
+    if name == "docker":
+        check_names(site)
 
 
 def second(site: Site, name: str, options: str) -> None:

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import json
 import re
 import shutil
 import socket
@@ -141,6 +142,45 @@ class Site(contextlib.ExitStack):
     def misses(self, caller: Machine, *targets: str) -> None:
         served = caller.run("".join(f"{CURL} --max-time 2 {one} 2>/dev/null && echo {one} &\n" for one in targets) + "wait")
         self.check(not served, f"{caller.name} does not reach {', '.join(targets)}", f"served: {served}")
+
+    def agrees(self, ports: dict[int, str], condition: str = "", words: str = "") -> None:
+        """The status of `shop` comes to say this about outsiders, and perhaps members, at each port. Callers find all that it says.
+        Its only problem is `condition`, with `words` in its text or its remedy."""
+        said: dict[int, str] = {}
+
+        def is_said() -> bool:
+            nonlocal said
+            done = self.shop.attempt("outrigger status -o json")
+            status = json.loads(done.stdout) if done.stdout.startswith("{") else {}
+            said = {row["port"]: f"{row['outsiders']} {row['members']}" for row in (status.get("capture") or {}).get("ports", [])}
+            problems = [one for one in status.get("conditions", []) if one["severity"] != "note" and not one.get("follows_from")]
+            return (said.keys() == ports.keys() and all(said[port].startswith(ports[port]) for port in ports)
+                    and done.returncode == (9 if condition else 0)
+                    and {one["name"] for one in problems} == {condition} - {""} and words in str(problems))
+
+        self.soon(is_said, f"the status has {condition or 'no problem'}, and {ports}", self.shop.status)
+        for port, row in said.items():
+            (self.reaches if row.startswith("open") else self.misses)(self.outside, f"{SHOP}:{port}")
+            if not row.endswith("not verified"):
+                (self.reaches if row.endswith("served") else self.misses)(self.web, f"{SHOP}:{port}")
+
+    def watch_wire(self, expression: str) -> Callable[[], list[str]]:
+        """Returns a function that lists the packets of `shop` since now that match `expression`."""
+        log = self.outside.path(name := f"/tmp/wire-{time.monotonic_ns()}")
+        self.outside.run(f"tcpdump -ln --immediate-mode -i wire3 '({expression}) or udp port 9' > {name} 2>&1 &")
+        wait_for(lambda: log.exists() and b"listening" in log.read_bytes(), "tcpdump runs", PATIENCE_SECONDS)
+
+        def packets() -> list[str]:
+            self.shop.run(f"echo last > /dev/udp/{OUTSIDE}/9")
+            wait_for(lambda: b"UDP" in log.read_bytes(), "tcpdump shows the last packet", PATIENCE_SECONDS)
+            return [line for line in log.read_text(encoding="utf-8").splitlines() if line[:1].isdigit() and "UDP" not in line]
+
+        return packets
+
+    def leaks_nothing(self, call: Callable[[], object], port: int) -> None:
+        wire = self.watch_wire(f"dst host {WEB} and tcp dst port {port}")
+        call()
+        self.check(not (packets := wire()), f"the wire shows no packet for port {port} of the member", packets[:3])
 
     def is_direct(self, port: int = 8080, source_port: int = 0) -> bool:
         """Whether a connection from `shop` arrives at `outside` with its own source port."""

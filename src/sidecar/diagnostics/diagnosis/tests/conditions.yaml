@@ -104,6 +104,41 @@ a list of hosts beside outbound rules of the machine:
   is: warning capture-incomplete | so hosts-unchecked
   says: [port 15001]
 
+a port that a test has reached:
+  seen: { process: { capture_faults: [{ open: [8080] }] } }
+  is: error capture-missing
+  says: [port 8080]
+
+an untracked port:
+  seen: { process: { capture_faults: [{ untracked: [[8080], tcp dport 8080 notrack] }], silent_application: 8080 } }
+  is: error capture-untracked | so capture-blocked
+  says: [port 8080, tcp dport 8080 notrack]
+
+a list of hosts where a test call is blocked:
+  seen: { process: { capture_faults: [blocked], outbound_port: 15001 }, hosts: { is_captured: true, is_pending: true } }
+  is: warning capture-incomplete | so hosts-unchecked
+  says: [port 15001]
+
+a nearly full table of connections:
+  seen: { process: { tracked_connections: [59000, 65536] } }
+  is: warning conntrack-full
+  says: [nf_conntrack_max, 59000 of at most 65536]
+
+a container that has called a member:
+  seen: { process: { container_stopped_at: 990, tracked_connections: [58000, 65536] } }
+  is: warning containers-stopped
+  says: [--network host]
+
+a plaintext call from the machine of a member:
+  seen: { rejected_clients: [{ address: 10.0.0.9, port: 8443, count: 3 }], rejected_members: [10.0.0.9] }
+  is: note clients-rejected
+  says: [container on a bridge, --network host]
+
+an application that listens on all addresses:
+  seen: { process: { exposed_at: "10.0.0.1:8080" } }
+  is: warning application-exposed
+  says: ["10.0.0.1:8080", 127.0.0.1, capture, "open_ports: [8080]"]
+
 no capability:
   seen: { process: { capture_gap: capability } }
   is: warning capture-incomplete

@@ -7,7 +7,7 @@ use crate::diagnosis::{
     observations::{Barrier, CaptureGap, Endpoint, Failures, Hosts, Outage, Source, Trouble, Way},
 };
 use outrigger_config::ALL_SERVICES;
-use outrigger_journal::ANONYMOUS;
+use outrigger_journal::{ANONYMOUS, RejectedClient};
 use outrigger_membership::JoinObstacle;
 use outrigger_net::Link;
 use outrigger_process::changes::{Change, Edit, Topic};
@@ -76,6 +76,34 @@ fn conversion(finding: &Finding<'_>) -> Option<String> {
         format!("; if such machines come and go, as in an autoscaling group, run `outrigger invite --make-disposable {arguments}` once")
     })
 }
+
+/// How to let in a client that has no certificate.
+fn admit(finding: &Finding<'_>, client: &RejectedClient) -> Option<String> {
+    let process = &finding.observer.process;
+    let own_port = finding.observer.application.as_ref().and_then(|own| own.port);
+    let text = if process.is_pod {
+        &format!(
+            "if it should get in, exempt the port with the annotation `outrigger.dev/skip-inbound: \"{}\"`",
+            client.port
+        )
+    } else if finding.observer.rejected_members.contains(&client.address) {
+        &format!(
+            "that machine has a sidecar, so the call was not captured there; if it comes from a container on a bridge, {CONTAINERS}; \
+             otherwise run `outrigger status` on that machine"
+        )
+    } else if ![own_port, process.inbound_port].contains(&Some(client.port)) {
+        "if it should get in, give it a sidecar, or add the port to `mtls.open_ports`"
+    } else if client.is_tls {
+        "if it should get in, give it a sidecar, or let it call the application directly; under capture, that needs \
+         `--skip-inbound` for the port"
+    } else {
+        return None;
+    };
+    Some(text.to_owned())
+}
+
+const CONTAINERS: &str = "run the container with `--network host`, or give it a sidecar of its own, or add the called port to \
+    `mtls.open_ports` of the called member";
 
 fn capture(gap: CaptureGap) -> Option<String> {
     const WATCH: &str = "`outrigger iptables watch` must run: `systemctl restart outrigger-interfaces`; if this stays, read the \
@@ -153,7 +181,6 @@ fn specific(finding: &Finding<'_>, view: View) -> Option<String> {
         `mesh.data_dir` of such a member into that of this sidecar, and restart it. If all of them are lost, rotate the \
         gossip key on a server";
     let process = &finding.observer.process;
-    let own_port = finding.observer.application.as_ref().and_then(|own| own.port);
     let text = match finding.fact {
         Fact::Reported(condition) => &condition.remedy,
         Fact::MissingKey(_) | Fact::JoinError(JoinObstacle::KeyReplaced, _) => COPY_KEY,
@@ -164,6 +191,8 @@ fn specific(finding: &Finding<'_>, view: View) -> Option<String> {
             "check etcd and `store.etcd`; until then the last known configuration is used"
         }
         Fact::Capture(gap) => return capture(gap),
+        Fact::Tested(fault) => &fault.remedy(process.outbound_port.unwrap_or_default()),
+        Fact::Exposed(address) => &outrigger_config::exposure_remedy(address.port()),
         Fact::Reconnected => ENDS_SOON,
         Fact::Expiry(thing) => return expiry::remedy(thing),
         Fact::Lapsed(_) => &format!(
@@ -202,17 +231,8 @@ fn specific(finding: &Finding<'_>, view: View) -> Option<String> {
             let ports = if denied.is_by_port { &denied.ports[..] } else { &[] };
             &how_to_allow(&denied.barrier, &denied.caller, finding.service, ports)
         }
-        Fact::Client(client) if process.is_pod => &format!(
-            "if it should get in, exempt the port with the annotation `outrigger.dev/skip-inbound: \"{}\"`",
-            client.port
-        ),
-        Fact::Client(client) if ![own_port, process.inbound_port].contains(&Some(client.port)) => {
-            "if it should get in, give it a sidecar, or add the port to `mtls.open_ports`"
-        }
-        Fact::Client(client) if client.is_tls => {
-            "if it should get in, give it a sidecar, or let it call the application directly; under capture, that needs \
-             `--skip-inbound` for the port"
-        }
+        Fact::Client(client) => return admit(finding, client),
+        Fact::None if finding.kind == Kind::ContainersStopped => CONTAINERS,
         Fact::UnlistedHosts(hosts) => &allow_hosts(finding, hosts),
         Fact::UnresolvedHosts(_) => {
             "make the name resolve on this machine, or add the called address to `egress.hosts`"

@@ -28,6 +28,7 @@ use outrigger_certificates::identity::Invalidity;
 use outrigger_identity::{ChainRole, IdentitySource, Validity, ca::Stamp, jwt::Verifier};
 use outrigger_journal::ConnectionRow;
 use outrigger_membership::MembershipView;
+use outrigger_net::capture::report::Report;
 use outrigger_process::{records::RecordState, state::Running};
 use outrigger_rt::{Phase, clock};
 use outrigger_snapshot::MeshSnapshot;
@@ -73,7 +74,7 @@ impl<'a> Collector<'a> {
         let mut failures: Vec<_> = self.history.failures.all().cloned().collect();
         // The names of rules in the file are only for the operator.
         failures.iter_mut().filter(|group| group.status != 429).for_each(|group| group.rule.clear());
-        let held = self.history.active.iter();
+        let (held, rejected_clients) = (self.history.active.iter(), self.rejected_clients());
         Observations {
             at: unix(clock::wall()),
             store: self.store(store_status.as_ref()),
@@ -98,7 +99,8 @@ impl<'a> Collector<'a> {
             failures,
             connections: summarise(&self.connections, service).into_iter().take(MAX_ITEMS).collect(),
             denied_callers: self.denied_callers(),
-            rejected_clients: self.rejected_clients(),
+            rejected_members: self.members_among(&rejected_clients),
+            rejected_clients,
             hosts: self.hosts(),
             changes: self.running.changes.to_vec(),
             held: held
@@ -125,6 +127,7 @@ impl<'a> Collector<'a> {
             started: unix(wall_time(state.started_mono)),
             is_pod: running.bundle.directory.namespace().is_some(),
             inbound_port: running.inbound.map(|address| address.port()),
+            outbound_port: running.outbound.map(|address| address.port()),
             awaited: running.awaited.clone(),
             awaits_application: running.awaits_application,
             awaits_rules: !state.opening.is_open(),
@@ -136,6 +139,15 @@ impl<'a> Collector<'a> {
             // Without an operator, every member may change nearly everything anyway.
             has_open_admin: is_open && !admin.access.is_restricted && admin.access.operator.is_some(),
             capture_gap: self.history.capture_gap,
+            // Without the rules, an earlier test says nothing.
+            capture_faults: (self.history.tested.report.iter())
+                .filter(|_| self.history.capture_gap != Some(CaptureGap::AllRules))
+                .flat_map(Report::faults)
+                .collect(),
+            silent_application: self.history.tested.silent_application(),
+            tracked_connections: self.history.tracked_connections,
+            container_stopped_at: running.capture.container_stopped_at,
+            exposed_at: self.history.exposed_at,
             disks: self.history.disks.clone(),
             refused_configuration: running
                 .unreadable

@@ -4,6 +4,7 @@
 mod addresses;
 mod application;
 mod backlog;
+mod capture;
 mod collect;
 mod disk;
 mod failures;
@@ -15,13 +16,19 @@ mod trouble;
 
 use std::{
     collections::BTreeMap,
+    net::SocketAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     time::Duration,
 };
 
 use self::{
-    addresses::Addresses, collect::Collector, failures::FailureGroups, recent_calls::RecentCalls,
-    trend::Trends, trouble::Troubles,
+    addresses::Addresses,
+    capture::{CaptureTests, Tested},
+    collect::Collector,
+    failures::FailureGroups,
+    recent_calls::RecentCalls,
+    trend::Trends,
+    trouble::Troubles,
 };
 use crate::{
     diagnosis::{
@@ -32,13 +39,15 @@ use crate::{
     span_export::collector::ExportProblem,
     status::ports::PortChecks,
 };
-use outrigger_api::sidecar::{ConditionName, ConnectionCounts, ServiceCalls};
+use outrigger_api::sidecar::{CaptureStatus, ConditionName, ConnectionCounts, ServiceCalls};
 use outrigger_certificates::identity::Identity;
 use outrigger_directory::FailedLookups;
 use outrigger_identity::{CertificateStatus, Expiring, Material};
 use outrigger_journal::ConnectionRow;
 use outrigger_membership::{self as membership};
-use outrigger_net::{self as net, Link, LinkMonitor, SockDiag, SourceProblem, SynGate};
+use outrigger_net::{
+    self as net, Link, LinkMonitor, SockDiag, SourceProblem, SynGate, capture::report::OutboundFate,
+};
 use outrigger_process::state::{Process, ProcessState, Running};
 use outrigger_rt::{Phase, clock, run_blocking};
 use outrigger_snapshot::SnapshotCell;
@@ -84,6 +93,7 @@ pub struct Conditions {
     metrics: ConditionMetrics,
     /// `None` without a mesh.
     pub(crate) ports: Option<Arc<PortChecks>>,
+    capture: Arc<CaptureTests>,
     history: Mutex<History>,
 }
 
@@ -96,6 +106,11 @@ struct History {
     was_in_service: bool,
     has_application_worked: bool,
     capture_gap: Option<CaptureGap>,
+    tested: Arc<Tested>,
+    tracked_connections: Option<(u64, u64)>,
+    exposed_at: Option<SocketAddr>,
+    /// When to look for that again.
+    exposure_due: Mono,
     disks: Vec<Disk>,
     links: Vec<Link>,
     trends: Trends,
@@ -123,7 +138,8 @@ impl Conditions {
             let own = Arc::clone(&parts);
             PortChecks::start(mesh, Arc::clone(&parts.cell), move || own.lacks_servers(), process)
         });
-        let conditions = Arc::new(Self { parts, metrics, ports, history: Mutex::default() });
+        let capture = CaptureTests::start(&parts, process);
+        let conditions = Arc::new(Self { parts, metrics, ports, capture, history: Mutex::default() });
         process.spawn_until(Phase::Draining, "conditions", Arc::clone(&conditions).run());
         conditions
     }
@@ -145,6 +161,13 @@ impl Conditions {
         Collector::new(self, &self.lock()).table(connections)
     }
 
+    /// What test connections have shown; `None` without capture.
+    pub(crate) fn capture(&self) -> Option<CaptureStatus> {
+        let history = self.lock();
+        let is_captured = self.parts.state.running().bundle.listeners.transparent;
+        is_captured.then(|| history.tested.status(history.capture_gap == Some(CaptureGap::AllRules)))
+    }
+
     /// Names of the conditions, for clients without a token.
     pub(crate) fn names(&self) -> Vec<ConditionName> {
         let all = diagnosis::conditions(&self.observe()).into_iter().map(|held| held.document);
@@ -164,14 +187,16 @@ impl Conditions {
                 }
                 None => None,
             };
-            let capture_gap = self.capture_gap().await;
+            let tested = self.capture.latest();
+            let capture_gap = self.capture_gap(&tested).await;
             let spaces = disks.poll_measurement(&self.parts.state.running().bundle).await;
             run_blocking(|| {
                 let links = links.as_mut().map(|links| links.sample(clock::now()));
                 let mut history = self.lock();
                 history.application_error = application_error;
                 history.was_in_service = was_in_service;
-                history.capture_gap = capture_gap;
+                (history.capture_gap, history.tested) = (capture_gap, tested);
+                self.look_at_machine(&mut history);
                 history.links = links.unwrap_or_default();
                 if let Some(spaces) = spaces {
                     history.disks = spaces;
@@ -190,19 +215,34 @@ impl Conditions {
         }
     }
 
-    async fn capture_gap(&self) -> Option<CaptureGap> {
-        let Running { bundle, capture, outbound, .. } = self.parts.state.running();
+    fn look_at_machine(&self, history: &mut History) {
+        let (bundle, now) = (self.parts.state.running().bundle, clock::now());
+        history.tracked_connections =
+            bundle.listeners.transparent.then(capture::tracked_connections).flatten();
+        if now >= history.exposure_due {
+            let inbound = &self.parts.cell.load().inbound;
+            let has_rules = bundle.listeners.mtls.is_strict()
+                || !inbound.authz.may_allow_requests(None, inbound.port_for(None));
+            let application =
+                bundle.uncaptured_application().filter(|_| has_rules && !inbound.neighbours.is_captured);
+            (history.exposed_at, history.exposure_due) =
+                (application.and_then(net::exposed_at), now.after(EXPOSURE_INTERVAL));
+        }
+    }
+
+    async fn capture_gap(&self, tested: &Tested) -> Option<CaptureGap> {
+        let Running { bundle, capture, .. } = self.parts.state.running();
         let listeners = &bundle.listeners;
+        // Without tracking on loopback, names are not redirected although the rules are there.
+        let mut calls = tested.report.iter().flat_map(|report| &report.outbound);
         if let Some(dns) = listeners.dns
+            && !calls.any(|call| call.to.ip().is_loopback() && call.fate == OutboundFate::Untracked)
             && net::redirects_virtual_addresses(dns.port()).await == Some(false)
         {
             return Some(CaptureGap::AllRules);
         }
         if capture.lacks_members_since.is_some_and(|since| clock::now().since(since) > CAPTURE_DELAY) {
             return Some(CaptureGap::Members);
-        }
-        if let Some(listener) = outbound.filter(|_| capture.conflicts_with_firewall) {
-            return Some(CaptureGap::OutboundRule(listener.port()));
         }
         if !listeners.preserve_source {
             return None;
@@ -310,6 +350,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const DEBOUNCE_CHECKS: u32 = 3;
 /// `outrigger iptables watch` needs far less for a new member.
 const CAPTURE_DELAY: Duration = Duration::from_secs(3);
+/// Between two looks at where the application listens. Each lists the network interfaces.
+const EXPOSURE_INTERVAL: Duration = Duration::from_secs(5);
 /// Silence of the store after which the ports of its servers are tested. An election is shorter.
 const STORE_SILENCE: Duration = Duration::from_secs(10);
 /// For an unchanged certificate with unchanged roots. Verifying it is the most expensive check of an idle sidecar.

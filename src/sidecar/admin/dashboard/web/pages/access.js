@@ -5,6 +5,7 @@ import { linkHere, param } from "../core/location.js";
 import { poll, SLOW } from "../core/poll.js";
 import { compareNames, names } from "../model/format.js";
 import { toneOf } from "../model/health.js";
+import { pollMesh } from "../model/mesh.js";
 import { card, facts, panel } from "../parts/boxes.js";
 import { commands } from "../parts/commands.js";
 import { filterBox, filtered } from "../parts/forms.js";
@@ -20,12 +21,15 @@ import { table } from "../parts/table.js";
 
 const MAX_COLUMNS = 10;
 const EVERYBODY_ELSE = ["*", "anonymous"];
+/** The conditions under which callers get past the rules of the matrix. */
+const BYPASSES = ["application-exposed", "capture-missing"];
 
 /** @param {Api.RunningStatus} own */
 export function accessPage(own) {
   /** @type {Polled<Api.MeshAccess>} */
   const polled = poll("/v1/mesh/access", SLOW);
   const hasStore = Boolean(own.answers.shared);
+  const bypasses = (pollMesh(SLOW).data?.causes ?? []).filter(({ condition }) => BYPASSES.includes(condition));
   return loaded(polled, (access) => {
     const rows = filtered(access.items, (row) => [row.service, ...row.callers.map(({ from }) => from)]);
     const legend = h(
@@ -35,6 +39,7 @@ export function accessPage(own) {
     );
     return [
       unanswered(access.unanswered),
+      bypasses.map(({ nodes, text }) => notice("warn", `${names(nodes, 3)}: ${text}`)),
       card("Who may call whom", filterBox("Filter services"), matrix(rows), legend),
       param("to") && rulePanel(access.items, param("from"), param("to"), hasStore),
       rateLimitCard(rows, hasStore),

@@ -92,6 +92,18 @@ impl Collector<'_> {
         clients
     }
 
+    /// The addresses of `clients` at which a member is.
+    pub(super) fn members_among(&self, clients: &[RejectedClient]) -> Vec<String> {
+        let is_member = |ip: IpAddr| {
+            !ip.is_loopback() && self.view.members.iter().any(|member| member.address.ip() == ip)
+        };
+        clients
+            .iter()
+            .map(|client| client.address.clone())
+            .filter(|address| address.parse().is_ok_and(is_member))
+            .collect()
+    }
+
     pub(super) fn hosts(&self) -> Option<Hosts> {
         /// A client may not try a second time, and somebody has to notice first.
         const DENIAL_MEMORY: Duration = Duration::from_secs(10 * 60);

@@ -1,0 +1,179 @@
+"""Machines whose own settings get in the way of capture. What the status says about each port is what a caller finds."""
+
+import socket
+from pathlib import Path
+
+from harness.checks import wait_for
+from harness.needs import not_tried
+from tools.capture_guide import CONFIG
+from tools.coexistence.rules import set_hosts
+from tools.coexistence.site import APP, CLOSED, OTHER, OUTSIDE, PATIENCE_SECONDS, SHOP, UNMESHED, WEB, Site
+
+RULES_STATUS = f"outrigger iptables status -c {CONFIG} --uid outrigger"
+INBOUND_FIREWALL = """iptables -A INPUT -i lo -j ACCEPT; iptables -A INPUT -m state --state ESTABLISHED,RELATED -j ACCEPT
+iptables -A INPUT -p tcp -m multiport --dports 7946,7947,8080,9090,15006 -j ACCEPT; iptables -A INPUT -p udp --dport 7946 -j ACCEPT
+iptables -P INPUT DROP"""
+# The benchmark of the Center for Internet Security closes all by default, and then accepts every outbound connection.
+CIS_FIREWALL = f"""{INBOUND_FIREWALL}; iptables -A OUTPUT -o lo -j ACCEPT; iptables -I INPUT 2 -s 127.0.0.0/8 -j DROP
+for protocol in tcp udp icmp; do iptables -A OUTPUT -p $protocol -m state --state NEW,ESTABLISHED -j ACCEPT; done
+iptables -P OUTPUT DROP; iptables -P FORWARD DROP; for chain in INPUT OUTPUT FORWARD; do ip6tables -P $chain DROP; done"""
+HEALTHY = {8080: "redirected served", 9090: "redirected served"}
+BEHIND_FIREWALL = HEALTHY | {9091: "redirected not verified"}
+
+
+def untracked(site: Site, options: str) -> None:
+    shop = site.shop
+    shop.serve(8080, 9090)
+    rules = ["PREROUTING -p tcp --dport 8080 -j NOTRACK", "OUTPUT -p tcp --sport 8080 -j NOTRACK"]
+    shop.run("".join(f"iptables -t raw -A {rule}\n" for rule in rules))
+    said = site.join(options)
+    site.check("not verified" in said and "--dport 8080" in said, "`join` names the rule, and claims no test", said)
+    site.agrees({8080: "dropped blocked", 9090: "redirected served"}, "capture-untracked", "--dport 8080")
+    said = shop.run(f"outrigger iptables apply -c {CONFIG} --uid outrigger {options}")
+    site.check("dropped at 8080; redirected at 9090" in said and "--dport 8080" in said, "`apply` says the same", said)
+    done = shop.attempt(f"{RULES_STATUS} {options}")
+    site.check(done.returncode == 9 and "port 8080 are dropped" in done.stdout, "so does `iptables status`", done.stdout)
+    shop.run("iptables -t raw -F PREROUTING; iptables -t raw -F OUTPUT")
+    site.step = "without the rule"
+    site.agrees(HEALTHY)
+
+    site.step = "outbound"
+    site.web.serve(6379)
+    site.reaches(shop, f"{WEB}:6379")
+    shop.run("iptables -t raw -A OUTPUT -p tcp --dport 6379 -j NOTRACK; iptables -t raw -A PREROUTING -p tcp --sport 6379 -j NOTRACK")
+    site.agrees(HEALTHY, "capture-untracked", "calls to port 6379 are dropped")
+    site.leaks_nothing(lambda: site.misses(shop, f"{WEB}:6379"), 6379)
+    site.outside.serve(6379)
+    site.reaches(shop, f"{OUTSIDE}:6379")
+
+    site.step = "on loopback"
+    shop.run("""iptables -t raw -F PREROUTING; iptables -t raw -F OUTPUT
+        iptables -t raw -I PREROUTING -i lo -j NOTRACK; iptables -t raw -I OUTPUT -o lo -j NOTRACK""")
+    site.agrees(dict.fromkeys(HEALTHY, "redirected"), "capture-untracked", "loopback")
+    site.check("capture-missing" not in shop.status(), "closed ports are not called open", shop.status())
+
+
+def notrack() -> None:
+    with Site("NOTRACK") as site:
+        untracked(site, "")
+
+
+def notrack_no_nft() -> None:
+    with Site("NOTRACK, with iptables") as site:
+        untracked(site, "--no-nft")
+
+
+def earlier_nat() -> None:
+    with Site("NAT rules that come first") as site:
+        site.shop.serve(8080, 9090)
+        site.shop.run("ip address add fd00::3/64 dev lan nodad")
+        site.join()
+        site.agrees(HEALTHY)
+        site.shop.run(f"""nft 'add table ip own; add chain ip own early {{ type nat hook prerouting priority -150; }}'
+            nft add rule ip own early tcp dport 9090 dnat to {SHOP}:8080""")
+        site.agrees(HEALTHY | {9090: "open served"}, "capture-missing", "port 9090")
+        site.shop.run("nft delete table ip own")
+        site.agrees(HEALTHY)
+        site.step = "on the wire"
+        wire = site.watch_wire("host 192.0.0.170 or host 192.0.0.8 or net 100::/64")
+        said = site.shop.run(f"{RULES_STATUS}; ip rule; ip -6 rule; nft list tables; tc filter show dev lo ingress")
+        site.check("outsiders: redirected at 8080, 9090" in said and "calls:     redirected" in said, "a test passes", said)
+        site.check(not any(word in said for word in ("15007", "outrigger_test", "15003")), "it leaves no rule", said)
+        site.check(not site.shop.run("ss -Htn state syn-recv"), "it leaves no half-open connection")
+        site.check(not (packets := wire()), "it sends no packet", packets)
+
+
+def without_ipv6() -> None:
+    with Site("disable_ipv6") as site:
+        shop = site.shop
+        shop.serve(8080, 9090, 9091)
+        shop.run(f"echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6; {INBOUND_FIREWALL}")
+        site.join()
+        site.agrees(BEHIND_FIREWALL)
+        site.misses(site.web, CLOSED)
+        said = shop.run(f"outrigger iptables apply -c {CONFIG} --uid outrigger; {RULES_STATUS}")
+        site.check(said.startswith("redirected over IPv4:") and "warning" not in said, "it is a machine without IPv6", said)
+        site.step = "when IPv6 returns"
+        site.outside.run("ip address add fd00::1/64 dev lan nodad")
+        shop.run("echo 0 > /proc/sys/net/ipv6/conf/all/disable_ipv6; ip address add fd00::3/64 dev lan nodad")
+        shop.run("systemd-run echo_app --workers=1 --listen=[::]:9092")
+        site.reaches(shop, "[::1]:9092")
+        site.misses(site.outside, "[fd00::3]:9092")
+        site.soon(lambda: shop.succeeds(RULES_STATUS), "the routes follow", lambda: shop.attempt(RULES_STATUS).stdout)
+
+
+def cis_firewall() -> None:
+    with Site("outbound policy DROP") as site:
+        shop = site.shop
+        site.outside.serve(443)
+        shop.serve(8080, 9090, 9091)
+        shop.run(CIS_FIREWALL)
+        site.join()
+        site.agrees(BEHIND_FIREWALL)
+        site.reaches(shop, f"{WEB}:8080", "web.mesh", UNMESHED)
+        is_applied, said = set_hosts(site, 20)
+        site.check(is_applied and not shop.gets(UNMESHED), "a list of hosts is enforced", said)
+        site.reaches(shop, f"{OUTSIDE}:443")
+
+
+def without_tc() -> None:
+    with Site("no tc") as site:
+        shop = site.shop
+        shop.serve(8080, 9090)
+        shop.run(f"{INBOUND_FIREWALL}; mv $(readlink -f $(command -v tc)) /root/tc")
+        line = site.web.run("outrigger invite shop 2>/dev/null").strip()
+        done = shop.attempt(f"{line} --app 127.0.0.1:8080 --capture")
+        site.check(done.returncode == 1 and "iproute-tc" in done.stdout and not shop.path(CONFIG).exists(),
+                   "`join` names the package, and writes nothing", done.stdout)
+        site.step = "removed after `join`"
+        shop.run(f"cp /root/tc /usr/sbin; {line} --app 127.0.0.1:8080 --capture; rm /usr/sbin/tc; systemctl enable --now outrigger")
+        site.agrees({}, "capture-incomplete", "iproute-tc")
+        site.check("not verified: `tc` is not installed" in shop.status(), "no port is said to be closed", shop.status())
+        site.reaches(site.web, APP)
+        site.misses(site.outside, APP, OTHER)
+        site.step = "installed again"
+        shop.run("cp /root/tc /usr/sbin")
+        site.agrees(HEALTHY)
+
+
+def full_table() -> None:
+    # The limit is the same for all network namespaces, but each has its own count.
+    limit = int(Path("/proc/sys/net/netfilter/nf_conntrack_max").read_text(encoding="utf-8"))
+    if not 0 < limit <= 1 << 18:
+        not_tried("conntrack", f"a nearly full table of connections: it holds {limit}")
+        return
+    with Site("table of connections") as site:
+        site.shop.serve(8080, 9090)
+        site.join()
+        site.agrees(HEALTHY)
+        with site.shop.network.inside(), socket.socket(type=socket.SOCK_DGRAM) as sender:
+            for number in range(limit * 93 // 100):
+                sender.sendto(b"", (f"127.1.0.{1 + number // 10_000}", 40_000 + number % 10_000))
+        site.soon(lambda: "conntrack-full" in site.shop.status(), "the status warns", site.shop.status)
+        site.shop.run("conntrack -D -p udp >/dev/null 2>&1")
+        site.agrees(HEALTHY)
+
+
+def without_capture() -> None:
+    with Site("no capture") as site:
+        shop = site.shop
+        shop.serve(8080)
+        said = shop.run(f"{site.web.run('outrigger invite shop 2>/dev/null').strip()} --app 127.0.0.1:8080")
+        site.check(f"listens at {APP}" in said, "`join` warns of an application on all addresses", said)
+        site.check(f"listens at {APP}" in (said := shop.run("outrigger check --strict")), "so does `check`", said)
+        shop.run("systemctl enable --now outrigger")
+        site.agrees({}, "application-exposed", APP)
+        site.reaches(site.outside, APP)
+        shop.configure("mtls.open_ports", "[8080]")
+        site.step = "acknowledged"
+        site.agrees({})
+        shop.run("systemctl stop port-8080; systemd-run echo_app --workers=1 --listen=127.0.0.1:8080")
+        wait_for(lambda: shop.gets("127.0.0.1:8080"), "the application listens", PATIENCE_SECONDS)
+        shop.configure("mtls.open_ports", "[]")
+        shop.run("systemctl restart outrigger")
+        site.step = "on loopback"
+        site.agrees({})
+        site.misses(site.outside, APP)
+
+
+CASES = [notrack, notrack_no_nft, earlier_nat, without_ipv6, cis_firewall, without_tc, full_table, without_capture]
