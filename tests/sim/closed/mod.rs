@@ -237,7 +237,7 @@ impl Story {
             1 => forged.record.facts = Facts { tags: tags(&[]), endpoint: None, ..facts },
             2 => {
                 (forged.seen.address, forged.seen.generation) =
-                    ((host(OUTSIDE), 7946).into(), forged.seen.generation + 1)
+                    ((host(OUTSIDE), 7946).into(), forged.seen.generation + 1);
             }
             // The end of a disposable member needs no proof, unless it is called.
             _ if self.world.sidecars[victim].is_disposable => return,

@@ -214,7 +214,7 @@ impl Addresses {
             match seen.gone_since {
                 None => next.whereabouts = Whereabouts::Here,
                 Some(_) if seen.has_left && next.facts.is_disposable() => {
-                    next.whereabouts = Whereabouts::Ended
+                    next.whereabouts = Whereabouts::Ended;
                 }
                 Some(since) => next.leave(since),
             }

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use super::{Machine, calls::Answer};
+use super::{Answer, Machine};
 use crate::core::{
     message::MemberInfo,
     names::{Certified, Title},

@@ -1,75 +1,11 @@
 //! The connections that the machine asks for, on which two members describe themselves, and what follows from their results.
 //! `checks.rs`, `tcp_probe.rs` and `roll_call.rs` decide when one is needed.
 
-use std::{
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use super::{Machine, Output, roll_call::Presence};
-use crate::core::{message::MemberInfo, view::MemberId};
+use super::{Answer, Call, Failure, Machine, Output, Purpose, Route, roll_call::Presence};
+use crate::core::view::MemberId;
 use outrigger_types::Mono;
-
-/// A request to exchange descriptions with a member. [`Machine::finish_call`] must get its result.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Call {
-    /// The member.
-    pub member: MemberId,
-    /// Where it should be.
-    pub address: SocketAddr,
-    /// Why it is called.
-    pub purpose: Purpose,
-    /// How it may be reached.
-    pub route: Route,
-    /// When to give up.
-    pub limit: Duration,
-}
-
-/// Why a member is called.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
-    /// It has not proved its identity or its address, or somebody wants to see its certificate.
-    Proof,
-    /// Gossip contradicts what it has said. All its callers ask at once, so a connection that it closes is repeated.
-    Dispute,
-    /// It has not answered a probe.
-    Probe,
-    /// It may be one of many that have died.
-    RollCall,
-}
-
-/// How a member may be reached.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Route {
-    /// Only at its address.
-    Direct,
-    /// Also through a server.
-    Any,
-}
-
-/// The description that a member has given on a connection.
-#[derive(Clone, Debug)]
-pub struct Answer {
-    /// What it has said.
-    pub info: MemberInfo,
-    /// The service in its certificate; `None` without mTLS.
-    pub service: Option<Arc<str>>,
-    /// The other end of the connection; `None` through a server.
-    pub peer: Option<IpAddr>,
-}
-
-/// Why a call has no answer, for people.
-#[derive(Clone, Debug)]
-pub enum Failure {
-    /// Nothing has accepted the connection.
-    Unreachable(String),
-    /// Any other reason.
-    Other(String),
-}
-
-/// Time limit of a call that nothing urgent waits for. It allows for a connection and a handshake that each take their longest.
-pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often this node may ask a server to find a member that does not answer. Each detour costs that server a handshake, and is
 /// wasted if the member is dead. So only those that succeed are free, and the mesh as a whole wastes a fixed number in a period.

@@ -10,7 +10,7 @@ use std::{
 
 use super::{
     Event, Machine, Output,
-    calls::{CALL_TIMEOUT, Call, Purpose, Route},
+    event::{CALL_TIMEOUT, Call, Purpose, Route},
 };
 use crate::core::{addresses::Hold, message::MemberInfo, needs::Needs, view::MemberId};
 use outrigger_types::{Backoff, CollectMap as _, Mono};
@@ -99,7 +99,7 @@ impl Machine {
         self.checks.questions.running.remove(&id);
         match word {
             Word::Met(info) if info.record.id == id => {
-                self.roster.take_vouched(info.seen.address, &info.record, now)
+                self.roster.take_vouched(info.seen.address, &info.record, now);
             }
             Word::Met(_) | Word::NotMet => self.roster.addresses.take_word(id, None),
             Word::Missing => self.roster.addresses.miss_word(id),

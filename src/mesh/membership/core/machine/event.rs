@@ -1,10 +1,14 @@
 //! Input and output of the state machine.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
-use super::calls::Call;
 use crate::core::{
     fact::Facts,
+    message::MemberInfo,
     tuning::Tuning,
     view::{MemberId, MemberState},
 };
@@ -47,6 +51,66 @@ pub enum Output {
     /// An event to log and count.
     Event(Event),
 }
+
+/// A request to exchange descriptions with a member. [`super::Machine::finish_call`] must get its result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Call {
+    /// The member.
+    pub member: MemberId,
+    /// Where it should be.
+    pub address: SocketAddr,
+    /// Why it is called.
+    pub purpose: Purpose,
+    /// How it may be reached.
+    pub route: Route,
+    /// When to give up.
+    pub limit: Duration,
+}
+
+/// Why a member is called.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// It has not proved its identity or its address, or somebody wants to see its certificate.
+    Proof,
+    /// Gossip contradicts what it has said. All its callers ask at once, so a connection that it closes is repeated.
+    Dispute,
+    /// It has not answered a probe.
+    Probe,
+    /// It may be one of many that have died.
+    RollCall,
+}
+
+/// How a member may be reached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Route {
+    /// Only at its address.
+    Direct,
+    /// Also through a server.
+    Any,
+}
+
+/// The description that a member has given on a connection.
+#[derive(Clone, Debug)]
+pub struct Answer {
+    /// What it has said.
+    pub info: MemberInfo,
+    /// The service in its certificate; `None` without mTLS.
+    pub service: Option<Arc<str>>,
+    /// The other end of the connection; `None` through a server.
+    pub peer: Option<IpAddr>,
+}
+
+/// Why a call has no answer, for people.
+#[derive(Clone, Debug)]
+pub enum Failure {
+    /// Nothing has accepted the connection.
+    Unreachable(String),
+    /// Any other reason.
+    Other(String),
+}
+
+/// Time limit of a call that nothing urgent waits for. It allows for a connection and a handshake that each take their longest.
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An event.
 #[derive(Clone, Debug, PartialEq)]

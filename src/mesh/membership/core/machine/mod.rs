@@ -27,9 +27,8 @@ use foca::{Config, Foca, Header, Message, NoCustomBroadcast, PeriodicParams, Pos
 
 pub use self::{
     admission::Refusal,
-    calls::{Answer, Call, Failure, Purpose, Route},
     checks::Word,
-    event::{Event, Output, Setup},
+    event::{Answer, Call, Event, Failure, Output, Purpose, Route, Setup},
 };
 use self::{
     calls::DetourBudget,

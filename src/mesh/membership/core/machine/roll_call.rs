@@ -11,7 +11,7 @@ use std::{
 
 use super::{
     Machine,
-    calls::{CALL_TIMEOUT, Purpose},
+    event::{CALL_TIMEOUT, Purpose},
     identity::Identity,
 };
 use crate::core::{roster::MemberStatus, view::MemberId};

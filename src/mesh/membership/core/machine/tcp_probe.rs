@@ -2,7 +2,7 @@
 
 use foca::{Header, Message};
 
-use super::{Machine, calls::Purpose, hooks::ScheduledAction, identity::Identity};
+use super::{Machine, event::Purpose, hooks::ScheduledAction, identity::Identity};
 use crate::core::view::MemberId;
 use outrigger_types::Mono;
 
