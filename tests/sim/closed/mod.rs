@@ -349,3 +349,20 @@ fn silence_opens_the_address_of_a_disposable_member_after_five_minutes_and_never
     story.run(SECOND).unwrap();
     assert_eq!(open(&story), [true, true]);
 }
+
+#[test]
+fn a_machine_that_replaces_another_under_its_name_opens_the_old_address() {
+    let (caller, replaced) = (2, 3);
+    let mut story = Story::new(1, None).unwrap();
+    let before = story.world.sidecars[replaced].host;
+    story.world.sidecars[replaced].machine = None;
+    story.run(30 * SECOND).unwrap();
+    assert!(!story.is_open(caller, before));
+
+    story.release(replaced);
+    let successor = &mut story.world.sidecars[replaced];
+    (successor.id, successor.host, successor.announced) = (MemberId(1), host(50), host(50));
+    story.world.start(replaced);
+    story.run(5 * SECOND).unwrap();
+    assert_eq!([before, host(50)].map(|ip| story.is_open(caller, ip)), [true, false]);
+}

@@ -13,7 +13,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{fact::Facts, member_id::MemberId, packet::MAX_MEMBERS, tuning::FORGET_AFTER};
-use outrigger_types::{Mono, PORTS_TAG, kubernetes::INBOUND_PORT};
+use outrigger_types::{CollectMap as _, Mono, PORTS_TAG, kubernetes::INBOUND_PORT};
 
 /// What shows that a member has an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -193,7 +193,11 @@ impl Addresses {
                 Some(Holding { member: id, generation, address, facts, endpoint, hold, whereabouts }),
             );
         }
-        let mut needs_word = false;
+        // It may replace a machine that has gone.
+        let mut needs_word = is_new
+            && self
+                .all()
+                .any(|one| one.member != id && one.is_kept() && names(&one.facts) == names(&seen.facts));
         for before in self.of(id).cloned().collect::<Vec<_>>() {
             let (ip, mut next) = (before.address.ip(), Holding::clone(&before));
             let is_same_service = before.facts.service == seen.facts.service;
@@ -287,7 +291,7 @@ impl Addresses {
         });
     }
 
-    /// Drops what need not be kept of members that gossip has forgotten. `lasting_for` is how long a lasting member keeps its
+    /// Drops the addresses of replaced machines, and what need not be kept of members that gossip has forgotten. `lasting_for` is how long a lasting member keeps its
     /// address; `None` until it is removed.
     pub(super) fn expire(
         &mut self,
@@ -295,7 +299,16 @@ impl Addresses {
         lasting_for: Option<Duration>,
         now: Mono,
     ) {
+        let is_present =
+            |one: &&Arc<Holding>| (one.hold, one.whereabouts) == (Hold::Proved, Whereabouts::Here);
+        let present = self.all().filter(is_present).filter(|one| one.is_strict());
+        let present: BTreeMap<_, _> = present.map(|one| (names(&one.facts), one.member)).collect_map();
         self.release(|holding| {
+            let is_replaced =
+                || present.get(&names(&holding.facts)).is_some_and(|other| *other != holding.member);
+            if holding.whereabouts != Whereabouts::Here && is_replaced() {
+                return true;
+            }
             let limit = if holding.facts.is_disposable() { Some(FORGET_AFTER) } else { lasting_for };
             let is_over = match holding.whereabouts {
                 Whereabouts::Here => false,
@@ -373,6 +386,10 @@ impl Holding {
         }
         (self.address, self.endpoint) = (address, facts.endpoint.or(self.endpoint));
     }
+}
+
+fn names(facts: &Facts) -> (Arc<str>, Arc<str>) {
+    (Arc::clone(&facts.service), Arc::clone(&facts.node))
 }
 
 fn is_stored(holding: &Holding) -> bool {
