@@ -35,9 +35,8 @@ AT_ONCE = 20
 # Only a broken program reaches them.
 PATIENCE, FORGETTING = 120, 600
 FIRST_CERTIFICATE_SECONDS, REMOVAL_SECONDS = 600, 25
-ROOT_BYTES, CERTIFICATE_BYTES = 1500, 600
-# Of five members, and of the ports of three authorities.
-LASTING_CERTIFICATES = 8
+# The record of trust keeps each root, with the signature of its predecessor.
+ROOT_BYTES = 1500
 
 
 class Site:
@@ -135,8 +134,7 @@ def churn(site: Site, count: int) -> None:
         for begin in range(first, last, AT_ONCE):
             with ThreadPoolExecutor(AT_ONCE) as threads:
                 wave = list(threads.map(lambda number: site.add(f"spot-{number}", invitation), range(begin, begin + AT_ONCE)))
-            # Most of its endpoints may be dead and not known to be, which is more than one request tries.
-            wait_for(lambda: site.caller.call("web")[0] == 200, "the service answers", PATIENCE)
+            check_quietly(all(site.caller.call("web")[0] == 200 for _ in range(AT_ONCE)), "the service answers")
             during()
             for member in wave:
                 kill(member.child)
@@ -155,9 +153,7 @@ def churn(site: Site, count: int) -> None:
     check(not any(conditions), "no sidecar reports a condition", conditions)
     for what, size in site.sizes().items():
         print(f"measured: {what}: {before[what]} after {first} members, {size} after {count}")
-        # The rotation has left a root in the record, and in the store a second certificate of each lasting member.
-        allowance = {"bytes of the record of trust": ROOT_BYTES, "keys in the store": LASTING_CERTIFICATES,
-                     "bytes in the store": LASTING_CERTIFICATES * CERTIFICATE_BYTES}.get(what, 0)
+        allowance = ROOT_BYTES if what.endswith("trust") else 0
         check(size <= 1.1 * before[what] + allowance, f"the {what} have not grown with the members")
 
 
