@@ -180,7 +180,13 @@ pub(crate) enum Trouble {
     /// It has not responded for `seconds`.
     Silent { stuck: u32, given_up: u32, seconds: u64 },
     /// These responses have not continued for about `seconds`.
-    Stalled { stuck: u32, seconds: u64 },
+    Stalled {
+        stuck: u32,
+        /// Further requests since its last complete response, which the service usually answers promptly.
+        #[serde(default)]
+        unfinished: u32,
+        seconds: u64,
+    },
     /// It has finished none of its last requests, although the service usually answers them promptly. Their clients may have
     /// left, and it may still send heads or continue old streams.
     Unfinished { requests: u32, seconds: u64 },
@@ -220,7 +226,7 @@ impl Trouble {
     pub(crate) fn requests(self) -> u32 {
         match self {
             Self::Silent { stuck, given_up, .. } => stuck.saturating_add(given_up),
-            Self::Stalled { stuck, .. } => stuck,
+            Self::Stalled { stuck, unfinished, .. } => stuck.saturating_add(unfinished),
             Self::Unfinished { requests, .. } => requests,
             Self::Failing { attempts, .. } => attempts,
             Self::Slow { responses, .. } => responses,

@@ -312,6 +312,17 @@ one segment that was sent again does not hide the stalled connections:
     silent: [{ node: pay-1, service: pay, error: no answer }]
   is: warning link-lossy pay-1
 
+an application that sends only headers hangs, although its callers have sent it little:
+  mesh:
+    members:
+      - member: pay-2
+        application: { holds_and_answers: true, trouble: &stalled [{ stalled: { stuck: 1, unfinished: 2, seconds: 7 } }, 993] }
+      - member: cart-1
+        calls:
+          - { service: pay, endpoint_count: 2, endpoints: [{ node: pay-2, trouble: *stalled }], traffic: { requests: { stuck: 1 } } }
+  is: error application-hanging pay-2; cart>pay
+  says: ["1 response stuck after the headers, for about 7s, and 2 more unfinished"]
+
 an application is not blamed for errors that its database may have sent:
   mesh:
     members:

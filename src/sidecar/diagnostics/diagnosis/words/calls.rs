@@ -23,12 +23,11 @@ pub(super) fn trouble(trouble: Trouble) -> String {
             let waiting = counted(stuck, "request");
             format!("{verb}: no response for {}, {waiting} waiting, {given_up} given up", seconds(time))
         }
-        Trouble::Stalled { stuck, seconds: time } => {
-            format!(
-                "{verb}: {} stuck after the headers, for about {}",
-                counted(stuck, "response"),
-                seconds(time)
-            )
+        Trouble::Stalled { stuck, unfinished, seconds: time } => {
+            let stuck = counted(stuck, "response");
+            let more =
+                if unfinished > 0 { format!(", and {unfinished} more unfinished") } else { String::new() };
+            format!("{verb}: {stuck} stuck after the headers, for about {}{more}", seconds(time))
         }
         Trouble::Unfinished { seconds: time, .. } => {
             format!("{verb}: it has finished none of {requests} in {}", seconds(time))

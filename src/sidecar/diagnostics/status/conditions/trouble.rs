@@ -59,15 +59,12 @@ impl Troubles {
                     self.owing_since.insert(live.id(), owing);
                 }
                 let found = silent(&reading, usual > 0, now.since(owing)).map(|trouble| (trouble, owing));
-                let found = found.or_else(|| Some((stalled(&reading, now)?, reading.owing_since)));
-                let is_overdue = silence >= MIN_SILENCE && live.track_record().is_in_doubt(now);
-                let found = match found {
-                    Some((trouble, _)) if trouble.is_confirmed() => found,
-                    _ if is_overdue && usual >= 2 => {
-                        Some((Trouble::Unfinished { requests: usual, seconds: silence.as_secs() }, now))
-                    }
-                    _ => found,
-                };
+                let overdue = if silence >= MIN_SILENCE { usual } else { 0 };
+                let stalled = stalled(&reading, overdue, now).map(|trouble| (trouble, reading.owing_since));
+                let unfinished = (overdue >= 2 && live.track_record().is_in_doubt(now))
+                    .then_some((Trouble::Unfinished { requests: overdue, seconds: silence.as_secs() }, now));
+                let confirmed = [found, stalled].into_iter().flatten().find(|one| one.0.is_confirmed());
+                let found = confirmed.or(unfinished).or(found).or(stalled);
                 if let Some((trouble, since)) = found.or_else(|| Some((worse(&reading, pace?, now)?, now))) {
                     self.found.insert(
                         live.id(),
@@ -136,9 +133,15 @@ fn is_outdated(reading: &WaitReading, reconnected_at: Mono, now: Mono) -> bool {
     !(has_later_attempt || (now >= settled_at && is_still_silent))
 }
 
-fn stalled(reading: &WaitReading, now: Mono) -> Option<Trouble> {
+/// `overdue` counts the usual requests since the last complete response. They confirm a single stuck response, because the
+/// balancer then sends only tests, which it soon gives up.
+fn stalled(reading: &WaitReading, overdue: u32, now: Mono) -> Option<Trouble> {
     let (stuck, silence) = (reading.owing, now.since(reading.owing_since));
-    (stuck > 0 && silence >= MIN_SILENCE).then_some(Trouble::Stalled { stuck, seconds: silence.as_secs() })
+    (stuck > 0 && silence >= MIN_SILENCE).then_some(Trouble::Stalled {
+        stuck,
+        unfinished: overdue.saturating_sub(stuck),
+        seconds: silence.as_secs(),
+    })
 }
 
 /// Compares an endpoint with the working ones.
@@ -233,6 +236,16 @@ mod tests {
             Some(Trouble::Failing { attempts: 4, status: 500 })
         );
         assert_eq!(beside(&failing, &failing, 1, 100), None);
+    }
+
+    #[test]
+    fn tests_that_were_given_up_confirm_one_stuck_response() {
+        let stuck = WaitReading { owing: 1, owing_since: at(100), ..responded(106, 1) };
+        let found = stalled(&stuck, 3, at(107)).unwrap();
+        assert_eq!(found, Trouble::Stalled { stuck: 1, unfinished: 2, seconds: 7 });
+        assert!(found.is_confirmed());
+        assert!(!stalled(&stuck, 0, at(107)).unwrap().is_confirmed(), "the endpoint finishes others");
+        assert_eq!(stalled(&responded(106, 1), 3, at(107)), None);
     }
 
     #[test]
