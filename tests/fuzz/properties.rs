@@ -313,9 +313,11 @@ pub(crate) fn proxy_protocol(bytes: &[u8]) {
 /// Parses the first line of a redirected connection: once there is a result, more bytes do not change it. What a
 /// screen admits does not depend on how the bytes are split.
 pub(crate) fn first_line(bytes: &[u8]) {
-    for forbidden in [Forbidden::Requests, Forbidden::Identities, Forbidden::IdentitiesInText] {
-        let mut split = Screen::new(forbidden);
-        assert_eq!(bytes.chunks(1).all(|byte| split.admits(byte)), Screen::new(forbidden).admits(bytes));
+    for forbidden in [Forbidden::Requests, Forbidden::Identities] {
+        for bytes in [bytes, &[H2_PREFACE, bytes].concat()] {
+            let mut split = Screen::new(forbidden);
+            assert_eq!(bytes.chunks(1).all(|byte| split.admits(byte)), Screen::new(forbidden).admits(bytes));
+        }
     }
     let bytes = &bytes[..bytes.len().min(MAX_LINE_LEN)];
     let is_undecided =

@@ -19,7 +19,7 @@ use crate::support::{
     App, Client, Sidecar,
     app::responder,
     authority::{Authority, CertDir, identity},
-    get,
+    frames, get,
     http2::{self, Http2},
     ok,
     own_network::own_network,
@@ -218,6 +218,44 @@ async fn a_byte_stream_to_a_tcp_application_ends_before_it_names_a_caller() {
     client.closed().await;
     assert_eq!(tcp_log_entry(&callee.sidecar, "http").await["bytes_in"], harmless.len());
     assert!(callee.sidecar.log().contains("service.protocol: tcp"));
+}
+
+#[tokio::test]
+async fn http2_reaches_a_tcp_application_until_it_names_a_caller() {
+    let Some(ip) = own_network() else { return };
+    let app = dual_protocol_app().await;
+    let callee = Callee::start(ip, &app, json!({ "service": { "protocol": "tcp" } })).await;
+    for name in [SOURCE, CERTIFICATE] {
+        let client = Http2::from_stream(callee.open("web", &app).await.unwrap()).await;
+        let with =
+            |name| http::Request::get("http://api/").header(name, "billing").body(Bytes::new()).unwrap();
+        for _ in 0..3 {
+            assert_eq!(&client.send(with("x-tenant")).await.unwrap().data[..], b"HTTP/2.0 from nobody");
+        }
+        assert!(client.send(with(name)).await.is_err());
+    }
+}
+
+#[tokio::test]
+async fn neither_an_upgrade_nor_a_proxy_header_hides_a_field_that_names_a_caller() {
+    let Some(ip) = own_network() else { return };
+    let (app, other) = (echo().await, echoing_program().await);
+    let callee = Callee::start(ip, &app, json!({ "service": { "protocol": "tcp" } })).await;
+    let upgrade = "GET / HTTP/1.1\r\nhost: api\r\nconnection: upgrade, http2-settings\r\nupgrade: h2c\r\nhttp2-settings:\r\n\r\n";
+    let (header, tunnel) = ("PROXY TCP4 192.0.2.7 192.0.2.1 1 2\r\n", "CONNECT api:80 HTTP/1.1\r\n\r\n");
+    for (server, start) in [(&app, upgrade), (&app, header), (&other, header), (&other, tunnel)] {
+        let mut client = callee.client("web", server).await;
+        let honest = [frames::PREFACE, &frames::settings(&[]), &frames::get(1, "/")].concat();
+        client.send([start.as_bytes(), &honest].concat()).await;
+        let mut echoed = Vec::new();
+        while !echoed.ends_with(&honest) {
+            echoed.extend(client.bytes(1).await);
+        }
+        client
+            .send(frames::frame(frames::HEADERS, frames::END_HEADERS, 3, &frames::field(SOURCE, "billing")))
+            .await;
+        client.closed().await;
+    }
 }
 
 #[tokio::test]

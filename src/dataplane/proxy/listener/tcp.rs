@@ -211,7 +211,7 @@ pub(crate) async fn serve_inbound(
         called_port,
         forbidden: match may_be_http {
             true => Some(Forbidden::Requests),
-            false => worker.mesh_tls.as_ref().map(|_| Forbidden::IdentitiesInText),
+            false => worker.mesh_tls.as_ref().map(|_| Forbidden::Identities),
         },
     };
     if !application.allows_raw_tcp(caller_id) || !session::may_connect(worker, &arrival) {

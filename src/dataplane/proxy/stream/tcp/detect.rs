@@ -84,11 +84,6 @@ impl HttpDetector {
         bytes.iter().find_map(|byte| self.push_byte(*byte))
     }
 
-    /// Whether the HTTP that it has found starts like the preface of HTTP/2.
-    pub(super) fn is_preface(&self) -> bool {
-        self.is(b"PRI")
-    }
-
     /// Like [`Self::push`], for one byte.
     pub(super) fn push_byte(&mut self, byte: u8) -> Option<DetectedProtocol> {
         match (self.state, byte) {

@@ -46,11 +46,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for HttpFilter<'_, S> {
 /// A reverse proxy passes on the fields that its own sidecar has set, so this is more often a mistake than an attack.
 fn explain(forbidden: Forbidden) {
     static LOGGED: Once = Once::new();
-    if forbidden == Forbidden::IdentitiesInText {
+    if forbidden == Forbidden::Identities {
         LOGGED.call_once(|| {
             tracing::warn!(
                 "connection closed: its HTTP names a caller in `x-outrigger-source` or `x-forwarded-client-cert`, which only \
-                 the sidecar may set. It replaces these fields if you remove `service.protocol: tcp`, or `appProtocol` of the Service"
+                 the sidecar may set. It replaces these fields where it serves HTTP, which `service.protocol: tcp`, the `appProtocol` \
+                 of a Service, a PROXY header or a tunnel prevents"
             );
         });
     }

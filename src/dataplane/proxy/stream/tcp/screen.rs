@@ -1,33 +1,38 @@
 //! Watches what a client sends while it is forwarded as bytes to a program on this machine, for HTTP that must not get there
 //! unread (ADR 0094). Pure; `filter` has the stream that applies it.
 
-use super::detect::{DetectedProtocol, HttpDetector};
-use outrigger_policy::authz::is_header_alias;
+mod http2;
+mod name;
 
-/// The fields in which the sidecar names the caller.
-const IDENTITY_FIELDS: [&str; 2] = ["x-outrigger-source", "x-forwarded-client-cert"];
-/// Goes with an upgrade to HTTP/2 (RFC 7540 §3.2.1), after which no field is text.
-const HTTP2_SETTINGS: &str = "http2-settings";
-/// Length of the longest of these names.
-const MAX_NAME_LEN: usize = IDENTITY_FIELDS[1].len();
+use self::{http2::Frames, name::Name};
+use super::detect::{DetectedProtocol, HttpDetector};
+use crate::message::framing::H2_PREFACE;
+use outrigger_net::proxy_protocol::{self, HeaderError, Parsed};
+
+/// Most places in one stream from which on a server might read HTTP/2. Each costs a pass over all later bytes.
+const MAX_PREFACES: usize = 16;
 
 /// What ends a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forbidden {
     /// Any request: it would bypass the checks for the application.
     Requests,
-    /// A field that names a caller, and HTTP/2, which could hide one.
+    /// A field that names a caller, in either version of HTTP.
     Identities,
-    /// Such a field in HTTP/1. For a port whose protocol is configured, so that HTTP/2 is never served instead.
-    IdentitiesInText,
 }
 
 /// Keeps only a few bytes, and holds none back. The bytes before the one that it rejects are at most a head without its end, and
 /// without the value of the field.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Screen {
     forbidden: Forbidden,
     state: State,
+    /// All bytes so far, while they may be a PROXY header. A server that expects one reads HTTP after it.
+    proxy_header: Option<Vec<u8>>,
+    /// What is missing from the preface of HTTP/2; `None` if the client has begun otherwise.
+    preface: Option<&'static [u8]>,
+    /// One for each preface. Within HTTP/1 it may follow an upgrade, or be a part of a body, and only the server knows which.
+    frames: Vec<Frames>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -35,16 +40,24 @@ enum State {
     FirstLine(HttpDetector),
     /// It may be HTTP/1. Where its bodies end is not known, so each line counts as a field.
     RestOfLine,
-    /// The start of a line, in lower case, and its length.
-    Name([u8; MAX_NAME_LEN], usize),
-    /// Another protocol.
+    /// The start of a line.
+    Name(Name),
+    /// After `SM` and a carriage return, with what is missing from a preface. Go takes other spellings of the lines before.
+    EndOfPreface(&'static [u8]),
+    /// No text of HTTP follows.
     Passed,
 }
 
 impl Screen {
     /// For a connection on which the client has sent nothing yet.
     pub fn new(forbidden: Forbidden) -> Self {
-        Self { forbidden, state: State::FirstLine(HttpDetector::new()) }
+        Self {
+            forbidden,
+            state: State::FirstLine(HttpDetector::new()),
+            proxy_header: Some(Vec::new()),
+            preface: Some(H2_PREFACE),
+            frames: Vec::new(),
+        }
     }
 
     /// What it rejects.
@@ -61,6 +74,57 @@ impl Screen {
 
     /// Whether the next `bytes` of the client may be forwarded. Must not be called again after false.
     pub fn admits(&mut self, mut bytes: &[u8]) -> bool {
+        while let (Some(header), [byte, rest @ ..]) = (&mut self.proxy_header, bytes) {
+            header.push(*byte);
+            let parsed = proxy_protocol::parse(header);
+            if !self.admits_http(&[*byte]) {
+                return false;
+            }
+            match parsed {
+                Ok(Parsed::Incomplete) => {}
+                // The sidecar cannot serve such requests, and their caller may send any bytes.
+                Ok(Parsed::Complete { .. }) => *self = Self::new(Forbidden::Identities),
+                Err(HeaderError::Absent) => self.proxy_header = None,
+                // A server may take it anyway, and where it ends is not known.
+                Err(HeaderError::Malformed | HeaderError::TooLong) => {
+                    (self.proxy_header, self.state) = (None, State::Name(Name::default()));
+                }
+            }
+            bytes = rest;
+        }
+        self.admits_http(bytes)
+    }
+
+    fn admits_http(&mut self, mut bytes: &[u8]) -> bool {
+        self.preface = self.preface.and_then(|missing| {
+            let count = missing.len().min(bytes.len());
+            missing.strip_prefix(&bytes[..count])
+        });
+        loop {
+            let Some((read, has_preface)) = self.read_text(bytes) else { return false };
+            if !self.frames.iter_mut().all(|frames| frames.admits(&bytes[..read])) {
+                return false;
+            }
+            if !has_preface {
+                return true;
+            }
+            bytes = &bytes[read..];
+            if self.preface.is_some() {
+                self.state = State::Passed;
+                self.frames.push(Frames::certain());
+                continue;
+            }
+            self.frames.retain(Frames::is_plausible);
+            self.frames.push(Frames::default());
+            if self.frames.len() > MAX_PREFACES {
+                return false;
+            }
+        }
+    }
+
+    /// Reads up to the end of the next preface. Returns the number of bytes, and whether it has found one; `None` if they are forbidden.
+    fn read_text(&mut self, all: &[u8]) -> Option<(usize, bool)> {
+        let (mut bytes, line_start) = (all, State::Name(Name::default()));
         while let [byte, rest @ ..] = bytes {
             match &mut self.state {
                 State::Passed => break,
@@ -69,93 +133,42 @@ impl Screen {
                     (Some(DetectedProtocol::Other | DetectedProtocol::Silent), _) => {
                         self.state = State::Passed;
                     }
-                    (Some(DetectedProtocol::Http), Forbidden::Requests) => return false,
-                    (Some(DetectedProtocol::Http), Forbidden::Identities) if detector.is_preface() => {
-                        return false;
-                    }
-                    (Some(DetectedProtocol::Http), _) if detector.is_preface() => self.state = State::Passed,
-                    (Some(DetectedProtocol::Http), _) => self.state = State::RestOfLine,
+                    (Some(DetectedProtocol::Http), Forbidden::Requests) => return None,
+                    (Some(DetectedProtocol::Http), Forbidden::Identities) => self.state = State::RestOfLine,
                 },
                 State::RestOfLine => {
                     let Some(end) = memchr::memchr2(b'\n', b'\r', bytes) else { break };
-                    (self.state, bytes) = (State::Name([0; MAX_NAME_LEN], 0), &bytes[end + 1..]);
+                    (self.state, bytes) = (line_start, &bytes[end + 1..]);
                     continue;
                 }
-                State::Name(_, 0) if byte.is_ascii_whitespace() => {}
-                State::Name(name, length) if *byte == b':' || byte.is_ascii_whitespace() => {
-                    if is_forbidden(&name[..*length], self.forbidden) {
-                        return false;
+                State::Name(name) => match (name.bytes(), *byte) {
+                    (Some([]), _) if byte.is_ascii_whitespace() => {}
+                    (Some(b"sm"), b'\r') => self.state = State::EndOfPreface(b"\n\r\n"),
+                    (Some(_), byte) if byte != b':' && !byte.is_ascii_whitespace() => name.push(byte),
+                    _ if name.names_caller() => return None,
+                    _ => {
+                        // This byte may end the line.
+                        self.state = State::RestOfLine;
+                        continue;
                     }
-                    // This byte may end the line.
-                    self.state = State::RestOfLine;
-                    continue;
+                },
+                State::EndOfPreface([last]) if last == byte => {
+                    self.state = line_start;
+                    return Some((all.len() - rest.len(), true));
                 }
-                State::Name(_, MAX_NAME_LEN..) => self.state = State::RestOfLine,
-                State::Name(name, length) => {
-                    name[*length] = byte.to_ascii_lowercase();
-                    *length += 1;
-                }
+                State::EndOfPreface(missing) => match missing.strip_prefix(&[*byte]) {
+                    Some(shorter) => *missing = shorter,
+                    None => {
+                        self.state = line_start;
+                        continue;
+                    }
+                },
             }
             bytes = rest;
         }
-        true
+        Some((all.len(), false))
     }
-}
-
-fn is_forbidden(name: &[u8], forbidden: Forbidden) -> bool {
-    let Ok(name) = std::str::from_utf8(name) else { return false };
-    IDENTITY_FIELDS.iter().any(|field| is_header_alias(name, field))
-        || (forbidden == Forbidden::Identities && name == HTTP2_SETTINGS)
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The same at once and in single bytes.
-    fn admits(forbidden: Forbidden, text: &str) -> bool {
-        let (mut whole, mut split) = (Screen::new(forbidden), Screen::new(forbidden));
-        let result = whole.admits(text.as_bytes());
-        assert_eq!(text.bytes().all(|byte| split.admits(&[byte])), result, "{text:?}");
-        result
-    }
-
-    #[test]
-    fn a_field_that_names_a_caller_is_found_in_every_spelling_and_every_request() {
-        for text in [
-            "GET / HTTP/1.1\r\nx-outrigger-source:",
-            "GET /\nX.Outrigger_Source :",
-            "GET\t/\tHTTP/1.1\r\nhost: a\r x-forwarded-client-cert:",
-            "GET / HTTP/1.1\r\nhost: a\r\n\r\nGET / HTTP/1.1\r\nX-Forwarded-Client-Cert:",
-            "POST / HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n0\r\nx-outrigger-source:",
-        ] {
-            assert!(
-                !admits(Forbidden::Identities, text) && !admits(Forbidden::IdentitiesInText, text),
-                "{text:?}"
-            );
-        }
-    }
-
-    #[test]
-    fn other_fields_and_other_protocols_pass() {
-        for text in [
-            "GET / HTTP/1.1\r\nx-outrigger-sources: a\r\nvary: x-outrigger-source: a\r\n\r\n",
-            "GET / HTTP/1.1\r\nx-forwarded-client-certificate: a\r\n\r\n",
-            "GET key\r\nSET key value\r\n",
-            "*1\r\n$4\r\nx-outrigger-source: a",
-            "EHLO mail\r\nx-outrigger-source: a",
-        ] {
-            assert!(admits(Forbidden::Identities, text), "{text:?}");
-        }
-    }
-
-    #[test]
-    fn http2_passes_only_where_the_protocol_is_configured() {
-        for text in ["PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "GET / HTTP/1.1\r\nHTTP2-Settings: a\r\n"] {
-            assert!(
-                admits(Forbidden::IdentitiesInText, text) && !admits(Forbidden::Identities, text),
-                "{text:?}"
-            );
-        }
-    }
-}
+mod tests;
