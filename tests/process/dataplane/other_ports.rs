@@ -19,7 +19,7 @@ use crate::support::{
     App, Client, Sidecar,
     app::responder,
     authority::{Authority, CertDir, identity},
-    frames, get,
+    eventually, frames, get,
     http2::{self, Http2},
     ok,
     own_network::own_network,
@@ -300,4 +300,8 @@ async fn a_request_that_the_application_keeps_passing_on_ends_with_508() {
     }
     assert_eq!(statuses, [200, 200, 200, 200, 200, 200, 508]);
     assert_eq!(app.requests()[0].field("cdn-loop"), None, "other requests are left alone");
+    eventually("the access log names the loop", async || {
+        pair.web.access_log().into_iter().find(|line| line["reason"] == "loop")
+    })
+    .await;
 }
