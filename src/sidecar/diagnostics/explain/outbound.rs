@@ -1,6 +1,6 @@
 //! The answer of the caller's sidecar: the route of a request, and what it does. `service` describes where it leads.
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 use http::{HeaderValue, Uri, header, request::Parts};
 use serde::{Deserialize, Serialize};
@@ -97,7 +97,13 @@ fn find_route(local: &Local, request: &DryRun<'_>, answer: &mut Answer) -> Optio
         .as_ref()
         .is_some_and(|known| known.outbound.allowed || known.egress.is_some())
     {
-        answer.unknown("route", &format!("{why}; it may pass through to the address that DNS gives"));
+        if host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
+            answer.unknown("route", &format!("{why}; it passes through to that address"));
+            let port = if port.is_empty() { ":80" } else { port };
+            answer.step("hint", format!("`outrigger explain tcp://{host}{port}` follows a connection there"));
+        } else {
+            answer.unknown("route", &format!("{why}; it may pass through to the address that DNS gives"));
+        }
     } else {
         answer.reject("route", 404, &why);
     }
