@@ -61,6 +61,12 @@ pub struct Applied {
     /// When the call of a container to a member was last stopped, in seconds since 1970.
     #[serde(default)]
     pub container_stopped_at: Option<u64>,
+    /// The addresses that were called then.
+    #[serde(default)]
+    pub stopped_addresses: Vec<IpAddr>,
+    /// Whether a list of hosts is held back, because it would open what the machine's firewall closes to single users.
+    #[serde(default)]
+    pub bypasses_user_rules: bool,
 }
 
 /// The machine's own rules for outbound connections. They see a captured one as a connection to the outbound listener.

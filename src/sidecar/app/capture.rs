@@ -1,7 +1,9 @@
 //! Tells `outrigger iptables watch` which destinations to capture, and finds out whether it has done so (ADR 0014).
 
+mod containers;
+
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     io,
     net::IpAddr,
     path::{Path, PathBuf},
@@ -19,8 +21,8 @@ use outrigger_net::{
 };
 use outrigger_process::state::{CaptureState, Process, ProcessState};
 use outrigger_rt::{Phase, clock, files, run_blocking};
-use outrigger_snapshot::{AnnouncedPorts, SnapshotCell, listeners::CaptureScope};
-use outrigger_types::{Mono, PORTS_TAG};
+use outrigger_snapshot::{SnapshotCell, listeners::CaptureScope};
+use outrigger_types::Mono;
 
 /// How long an address stays after its member has given it up. A floating address has no member for a moment.
 const KEPT_SECONDS: u64 = 60;
@@ -62,6 +64,9 @@ pub(super) fn start(
         dns_port: dns.port(),
     };
     process.spawn_until(Phase::Stopped, "capture", follower.run());
+    let (state, registry) = (Arc::clone(&process.state), Arc::clone(&process.registry));
+    let checks = containers::check_stopped(state, Arc::clone(cell), registry);
+    process.spawn_until(Phase::Draining, "calls of containers", checks);
 }
 
 impl Follower {
@@ -73,7 +78,10 @@ impl Follower {
         loop {
             update(&mut request, self.addresses(), clock::wall_ms() / 1000, kept);
             kept = KEPT_SECONDS;
-            request.strict = strict_members(&self.members.borrow());
+            if let Some(known) = &self.cell.load().passthrough {
+                request.strict =
+                    containers::closed_addresses(&self.members.borrow().addresses, &known.sidecars);
+            }
             request.scope.everything = self.cell.load().egress().is_some();
             if saved.as_ref() != Some(&request) {
                 match run_blocking(|| save(&self.file, &request)) {
@@ -114,11 +122,12 @@ impl Follower {
         let running = self.state.running();
         let applied = run_blocking(|| capture::read(&capture::applied_file())).ok().flatten();
         // In a container, the sidecar cannot see the file.
-        let Applied { scope, open_ports, container_stopped_at, .. } =
-            applied.unwrap_or_else(|| match running.bundle.listeners.capture {
-                CaptureScope::All => Applied { scope: Scope::EVERYTHING, ..Applied::default() },
-                CaptureScope::Mesh => Applied::default(),
-            });
+        let Applied {
+            scope, open_ports, container_stopped_at, stopped_addresses, bypasses_user_rules, ..
+        } = applied.unwrap_or_else(|| match running.bundle.listeners.capture {
+            CaptureScope::All => Applied { scope: Scope::EVERYTHING, ..Applied::default() },
+            CaptureScope::Mesh => Applied::default(),
+        });
         let lacks_members = !scope.everything && !wanted.members.is_subset(&scope.members);
         CaptureState {
             takes_hosts: wanted.everything
@@ -128,22 +137,10 @@ impl Follower {
                 .then(|| running.capture.lacks_members_since.unwrap_or_else(clock::now)),
             open_ports,
             container_stopped_at,
+            stopped_addresses,
+            bypasses_user_rules,
         }
     }
-}
-
-/// The members that say which of their ports take plaintext, each at the address of its gossip. Any other address is only a claim,
-/// with which a member could cut containers off from another machine.
-fn strict_members(view: &MembershipView) -> BTreeMap<IpAddr, Vec<u16>> {
-    let mut strict = BTreeMap::<IpAddr, Vec<u16>>::new();
-    for holding in view.addresses.iter().filter(|holding| holding.is_kept()) {
-        let announced = holding.facts.tags.get(PORTS_TAG).and_then(AnnouncedPorts::parse);
-        if let Some(unguarded) = announced.and_then(|ports| ports.unguarded) {
-            let exempt = unguarded.into_iter().chain(holding.facts.open_ports());
-            strict.entry(holding.address.ip().to_canonical()).or_default().extend(exempt);
-        }
-    }
-    strict
 }
 
 /// Adds the `known` addresses to `request`. The others that it has stay for `kept` seconds.

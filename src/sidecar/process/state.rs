@@ -165,6 +165,10 @@ pub struct CaptureState {
     pub open_ports: Option<Vec<u16>>,
     /// When the firewall last stopped the call of a container to a member, in seconds since 1970.
     pub container_stopped_at: Option<u64>,
+    /// The addresses that were called then.
+    pub stopped_addresses: Vec<std::net::IpAddr>,
+    /// Whether a list of hosts is held back, because it would open what the machine's firewall closes to single users.
+    pub bypasses_user_rules: bool,
 }
 
 /// A lasting machine that takes no part in the mesh, although it has not been removed.

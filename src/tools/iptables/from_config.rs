@@ -1,7 +1,6 @@
 //! Determines which connections to redirect, from the flags and the configuration of the sidecar.
 
 use std::{
-    fs,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
 };
@@ -9,11 +8,14 @@ use std::{
 use super::{
     RuleArgs,
     apply::Ipv6,
+    guards,
     networks::Family,
+    others::Others,
     ports::{InboundPorts, Ports},
     record::Record,
     rules::{OWN_PORTS, RedirectRules, non_loopback},
     sockets::Sockets,
+    user_rules,
     users::User,
 };
 use outrigger_config::{self as config, Config, FileSource, ProcessEnvironment, Style};
@@ -125,29 +127,28 @@ pub(super) fn reloaded_rules(args: &RuleArgs, active: &RedirectRules) -> Result<
     Ok(rules)
 }
 
-/// Sets the destinations to those that the sidecar asks for. A list of hosts must not cut a machine off whose firewall blocks
-/// captured calls.
+/// Sets the destinations to those that the sidecar asks for. A list of hosts must neither cut a machine off whose firewall blocks
+/// captured calls, nor open what that closes to single users.
 pub(super) fn read_members(rules: &mut RedirectRules, filter: OutputFilter, warnings: &mut Vec<String>) {
     rules.members = None;
     let Some(file) = &rules.request_file else { return };
     match capture::read::<Request>(file).map(Option::unwrap_or_default) {
         Ok(Request { scope, strict, .. }) => {
-            let is_widened = (scope.everything || rules.has_host_list) && filter == OutputFilter::Compatible;
+            let has_list = scope.everything || rules.has_host_list;
+            let read = || rules.outbound.is_some_and(|port| user_rules::are_bypassed(&Others::read(), port));
+            rules.bypasses_user_rules = has_list.then(|| rules.bypasses_user_rules.unwrap_or_else(read));
+            let is_widened = rules.bypasses_user_rules == Some(false) && filter == OutputFilter::Compatible;
             rules.members = (!is_widened).then_some(scope.members);
-            rules.strict_members = if has_bridge() { strict } else { Default::default() };
+            let mut bridges = guards::bridges();
+            rules.strict_members = if bridges.is_empty() { Default::default() } else { strict };
+            bridges.retain(|name| !is_bridge(name));
+            rules.other_bridges = bridges;
         }
         Err(error) => warnings.push(format!(
             "all destinations are redirected, because {} cannot be read: {error}",
             file.display()
         )),
     }
-}
-
-/// Whether this machine has a bridge for containers.
-fn has_bridge() -> bool {
-    // Unlike /sys, this file is that of the own network namespace.
-    fs::read_to_string("/proc/net/dev")
-        .is_ok_and(|devices| devices.lines().any(|line| is_bridge(line.trim_start())))
 }
 
 /// Compares the rules with the processes that are listening now. Without listeners there is nothing to compare.

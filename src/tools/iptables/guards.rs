@@ -1,7 +1,7 @@
 //! Stops the connections that should be captured and cannot be: those that the kernel does not track, and the plaintext calls of
 //! containers to members that would reject them. With nft, the rules for the former are part of the table of rules.rs.
 
-use std::net::IpAddr;
+use std::{collections::BTreeMap, fs, net::IpAddr, path::Path};
 
 use super::{
     ToolArgs,
@@ -11,7 +11,7 @@ use super::{
     rules::{Chain, OWN_PORTS, RedirectRules, SSH, SYN_MATCH, multiports},
     tools::{FirewallBackend, ToolError},
 };
-use outrigger_net::BRIDGES;
+use outrigger_net::{BRIDGES, is_bridge};
 
 const UNTRACKED: Extra = Extra("guard");
 const CONTAINERS: Extra = Extra("bridge");
@@ -49,15 +49,38 @@ pub(super) fn print(wanted: &RedirectRules, place: FirewallBackend) -> String {
     UNTRACKED.script(place, "", &for_untracked(wanted, place))
 }
 
-/// The number of packets from containers that the present rules have stopped.
-pub(super) fn stopped_packets(wanted: &RedirectRules, tool: &ToolArgs) -> u64 {
-    let labels =
-        |place| for_containers(wanted, place).into_iter().filter(|rule| !rule.text.ends_with("RETURN"));
-    let count = |place| {
-        let counters = labels(place).next().and_then(|_| CONTAINERS.counters(place).ok()).unwrap_or_default();
-        labels(place).filter_map(|rule| counters.get(&rule.label)).sum::<u64>()
-    };
-    tool.places().into_iter().map(count).sum()
+/// The number of packets from containers that the present rules have stopped, by their destination.
+pub(super) fn stopped_packets(wanted: &RedirectRules, tool: &ToolArgs) -> BTreeMap<IpAddr, u64> {
+    let mut stopped = BTreeMap::new();
+    for place in tool.places().into_iter().filter(|_| !wanted.strict_members.is_empty()) {
+        let counters = CONTAINERS.counters(place).unwrap_or_default();
+        for (ip, open) in &wanted.strict_members {
+            let rules = for_member(wanted, place, *ip, open)
+                .into_iter()
+                .filter(|rule| !rule.text.ends_with("RETURN"));
+            for count in rules.filter_map(|rule| counters.get(&rule.label)).filter(|count| **count > 0) {
+                *stopped.entry(*ip).or_default() += count;
+            }
+        }
+    }
+    stopped
+}
+
+/// The bridges of this machine, sorted.
+pub(super) fn bridges() -> Vec<String> {
+    // Unlike /sys, this file is always that of the own network namespace.
+    let devices = fs::read_to_string("/proc/net/dev").unwrap_or_default();
+    let names = devices.lines().filter_map(|line| Some(line.split_once(':')?.0.trim_start()));
+    // The name becomes a part of a script.
+    let is_plain =
+        |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    let has_kind = |name: &str| Path::new("/sys/class/net").join(name).join("bridge").exists();
+    let mut found: Vec<String> = names
+        .filter(|name| is_bridge(name) || (is_plain(name) && has_kind(name)))
+        .map(str::to_owned)
+        .collect();
+    found.sort_unstable();
+    found
 }
 
 fn for_untracked(wanted: &RedirectRules, place: FirewallBackend) -> Vec<ExtraRule> {
@@ -75,40 +98,51 @@ fn for_untracked(wanted: &RedirectRules, place: FirewallBackend) -> Vec<ExtraRul
 }
 
 fn for_containers(wanted: &RedirectRules, place: FirewallBackend) -> Vec<ExtraRule> {
-    let is_nft = place == FirewallBackend::Nft;
-    let is_guarded = |ip: IpAddr| {
-        place.families().contains(&Network::host(ip).family())
-            && !wanted.skip_networks.iter().any(|network| network.contains(ip))
-    };
-    let mut texts = Vec::new();
-    for (ip, open) in wanted.strict_members.iter().filter(|(ip, _)| is_guarded(**ip)) {
-        // A container may have a sidecar of its own, which calls the member's.
-        let exempt = OWN_PORTS.into_iter().chain([SSH].iter().chain(open).map(|port| *port..=*port));
-        let exempt: Ports = wanted.skip_outbound.with(exempt);
-        if is_nft {
-            let version = if Network::host(*ip).family() == Family::V4 { "ip" } else { "ip6" };
-            texts.push(format!(
-                "{version} daddr {ip} tcp dport != {{ {exempt} }} counter reject with tcp reset"
-            ));
-        } else {
-            let lists = multiports(&exempt).into_iter();
-            texts.extend(lists.map(|list| format!("-p tcp -d {ip} -m multiport --dports {list} -j RETURN")));
-            // The table `mangle` cannot reject.
-            texts.extend(BRIDGES.map(|name| format!("-p tcp -d {ip} -i {name}+ -j DROP")));
-        }
+    let members = wanted.strict_members.iter().flat_map(|(ip, open)| for_member(wanted, place, *ip, open));
+    let members: Vec<ExtraRule> = members.collect();
+    if members.is_empty() {
+        return members;
     }
-    if texts.is_empty() {
-        return Vec::new();
-    }
-    let others = if is_nft {
-        let elsewhere = BRIDGES.map(|name| format!("iifname != \"{name}*\" ")).concat();
-        ["meta l4proto != tcp".to_owned(), SYN_MATCH.replace("==", "!="), elsewhere]
+    let others = if place == FirewallBackend::Nft {
+        let elsewhere = interfaces(wanted, '*').map(|name| format!("iifname != \"{name}\" "));
+        ["meta l4proto != tcp".to_owned(), SYN_MATCH.replace("==", "!="), elsewhere.collect()]
             .map(|other| other + " accept")
             .to_vec()
     } else {
         vec!["-p tcp ! --syn -j RETURN".to_owned()]
     };
-    others.into_iter().chain(texts).map(|text| ExtraRule::new("forward", text)).collect()
+    others.into_iter().map(|text| ExtraRule::new("forward", text)).chain(members).collect()
+}
+
+fn for_member(wanted: &RedirectRules, place: FirewallBackend, ip: IpAddr, open: &[u16]) -> Vec<ExtraRule> {
+    let family = Network::host(ip).family();
+    if !place.families().contains(&family) || wanted.skip_networks.iter().any(|network| network.contains(ip))
+    {
+        return Vec::new();
+    }
+    // A container may have a sidecar of its own, which calls the member's.
+    let exempt = OWN_PORTS.into_iter().chain([SSH].iter().chain(open).map(|port| *port..=*port));
+    let exempt: Ports = wanted.skip_outbound.with(exempt);
+    let texts = if place == FirewallBackend::Nft {
+        let version = if family == Family::V4 { "ip" } else { "ip6" };
+        vec![format!("{version} daddr {ip} tcp dport != {{ {exempt} }} counter reject with tcp reset")]
+    } else {
+        let lists = multiports(&exempt).into_iter();
+        let passed = lists.map(|list| format!("-p tcp -d {ip} -m multiport --dports {list} -j RETURN"));
+        // The table `mangle` cannot reject.
+        passed
+            .chain(interfaces(wanted, '+').map(|name| format!("-p tcp -d {ip} -i {name} -j DROP")))
+            .collect()
+    };
+    texts.into_iter().map(|text| ExtraRule::new("forward", text)).collect()
+}
+
+/// The usual names are patterns, so that the first call from a new bridge need not wait for `watch`.
+fn interfaces(wanted: &RedirectRules, wildcard: char) -> impl Iterator<Item = String> {
+    BRIDGES
+        .into_iter()
+        .map(move |start| format!("{start}{wildcard}"))
+        .chain(wanted.other_bridges.iter().cloned())
 }
 
 #[cfg(test)]

@@ -35,7 +35,14 @@ pub(super) fn apply(args: &RuleArgs, warnings: &mut Vec<String>) -> Result<Strin
     let last = Record::last(args);
     let output_filter = last.as_ref().map(|last| last.output_filter).unwrap_or_default();
     let args = RuleArgs { config, ..args.clone() };
-    let mut record = Record { args, rules: desired, modified, output_filter, container_stopped_at: None };
+    let mut record = Record {
+        args,
+        rules: desired,
+        modified,
+        output_filter,
+        container_stopped_at: None,
+        stopped_addresses: Vec::new(),
+    };
     let summary = rules(&mut record, warnings)?;
     // A pod needs no record.
     let is_recorded = lock.is_some() || record.rules.request_file.is_some();

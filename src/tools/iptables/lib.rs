@@ -30,6 +30,7 @@ mod status;
 mod tailscale;
 mod tools;
 pub mod units;
+mod user_rules;
 mod users;
 mod watch;
 

@@ -97,8 +97,14 @@ pub(super) fn forget() -> io::Result<()> {
 
 /// A warning of what no test can find, because it is made as one user.
 pub(super) fn caveat(rules: &RedirectRules, others: &Others) -> Option<String> {
-    let listener = rules.outbound.filter(|_| rules.members.is_none() && others.may_filter_by_user())?;
-    Some(format!(
+    let listener = rules.outbound?;
+    if rules.bypasses_user_rules == Some(true) {
+        return Some(format!(
+            "the list of allowed hosts is not enforced, because it would bypass the firewall's rules for single users; add a rule that \
+             says who may connect to port {listener} of loopback"
+        ));
+    }
+    (rules.members.is_none() && others.may_filter_by_user()).then(|| format!(
         "the firewall has rules for single users; they see captured calls go to port {listener} of loopback, so those for \
          destinations may no longer apply"
     ))

@@ -3,6 +3,7 @@
 use std::{
     fs::{self, File, OpenOptions, Permissions},
     io::{self, Write as _},
+    net::IpAddr,
     os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _},
     path::Path,
     time::SystemTime,
@@ -28,11 +29,13 @@ pub(super) struct Record {
     pub(super) rules: RedirectRules,
     /// The time of the configuration file from which the rules are.
     pub(super) modified: Option<SystemTime>,
-    /// These two are written as a part of [`Applied`].
+    /// These three are written as a part of [`Applied`].
     #[serde(default, skip_serializing)]
     pub(super) output_filter: OutputFilter,
     #[serde(default, skip_serializing)]
     pub(super) container_stopped_at: Option<u64>,
+    #[serde(default, skip_serializing)]
+    pub(super) stopped_addresses: Vec<IpAddr>,
 }
 
 #[derive(Serialize)]
@@ -85,6 +88,8 @@ impl Record {
             output_filter: self.output_filter,
             open_ports: self.rules.open_ports(),
             container_stopped_at: self.container_stopped_at,
+            stopped_addresses: self.stopped_addresses.clone(),
+            bypasses_user_rules: self.rules.bypasses_user_rules == Some(true),
         };
         let content = serde_json::to_vec(&RecordFile { applied, record: self })?;
         publish(&capture::applied_file(), &content)?;

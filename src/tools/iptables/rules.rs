@@ -54,6 +54,8 @@ pub(super) struct RedirectRules {
     pub(super) request_file: Option<PathBuf>,
     /// Whether the configuration file has a list of allowed hosts.
     pub(super) has_host_list: bool,
+    /// Whether a list would bypass the machine's rules for single users; `None` without a list, or if that is to be read again.
+    pub(super) bypasses_user_rules: Option<bool>,
     /// Whether the sidecar's DNS server gives out virtual addresses.
     pub(super) has_virtual_addresses: bool,
     /// IP version of the inbound listener, if it accepts only one.
@@ -78,6 +80,8 @@ pub(super) struct RedirectRules {
     pub(super) preserves_source: bool,
     /// The members that containers must not call, each with its exempt ports. Empty on a machine without a bridge for them.
     pub(super) strict_members: BTreeMap<IpAddr, Vec<u16>>,
+    /// The bridges whose names do not show that they are for containers.
+    pub(super) other_bridges: Vec<String>,
     /// Port of the application, if known.
     pub(super) app_port: Option<u16>,
     /// Address of the application, if the sidecar reaches it by an address other than loopback.
@@ -410,7 +414,9 @@ impl RedirectRules {
             }
         }
         let (members, strict_members) = (before.members.clone(), before.strict_members.clone());
-        (*before == Self { members, strict_members, ..self.clone() }).then_some(script)
+        let (other_bridges, bypasses_user_rules) = (before.other_bridges.clone(), before.bypasses_user_rules);
+        (*before == Self { members, strict_members, other_bridges, bypasses_user_rules, ..self.clone() })
+            .then_some(script)
     }
 }
 

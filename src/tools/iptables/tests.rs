@@ -135,6 +135,7 @@ fn a_blocked_test_call_holds_a_list_of_hosts_back_but_never_ends_it() {
     let after = |members, output_filter, fate| {
         let rules = RedirectRules { members, ..RedirectRules::everything() };
         let mut record = record::Record {
+            stopped_addresses: Vec::new(),
             args: RuleArgs::default(),
             rules,
             modified: None,

@@ -2,7 +2,9 @@
 //! and the machine. The sidecar cannot, because it lacks CAP_NET_ADMIN.
 
 use std::{
+    collections::BTreeMap,
     env,
+    net::IpAddr,
     os::unix::process::CommandExt as _,
     process::Command,
     sync::mpsc::{self, SyncSender},
@@ -56,7 +58,7 @@ pub(super) fn watch() -> Failure {
 }
 
 fn keep(events: &Events, tests: &SyncSender<()>) -> ! {
-    let mut stopped = 0;
+    let mut stopped = BTreeMap::new();
     let program = env::current_exe().unwrap_or_default();
     let (mut checked_at, mut next_check, mut said) = (Mono::ZERO, Mono::ZERO, Vec::new());
     loop {
@@ -88,11 +90,11 @@ fn keep(events: &Events, tests: &SyncSender<()>) -> ! {
 }
 
 /// Follows the files. If it `checks`, it also compares the active rules with the record. Returns the time until the next check.
-/// `stopped` is the number of packets from containers that were stopped at the last check.
+/// `stopped` has the packets from containers that were stopped until the last check.
 fn round(
     events: &Events,
     checks: bool,
-    stopped: &mut u64,
+    stopped: &mut BTreeMap<IpAddr, u64>,
     warnings: &mut Vec<String>,
 ) -> Result<Duration, ChangeError> {
     let _lock = record::lock();
@@ -110,10 +112,13 @@ fn round(
         record.follow(&report);
     }
     if checks {
-        let count = guards::stopped_packets(&record.rules, &record.args.tool);
-        if count != std::mem::replace(stopped, count) && count > 0 {
-            record.container_stopped_at = Some(clock::wall_ms() / 1000);
+        let counts = guards::stopped_packets(&record.rules, &record.args.tool);
+        let new: Vec<IpAddr> =
+            counts.keys().filter(|ip| stopped.get(ip) != counts.get(ip)).copied().collect();
+        if !new.is_empty() {
+            (record.container_stopped_at, record.stopped_addresses) = (Some(clock::wall_ms() / 1000), new);
         }
+        (*stopped, record.rules.bypasses_user_rules) = (counts, None);
     }
     record.rules.request_file.iter().for_each(|file| events.watch(file));
     from_config::read_members(&mut record.rules, record.output_filter, warnings);
@@ -123,12 +128,14 @@ fn round(
     } else if checks {
         has_changed |= restore(&mut record, warnings)?;
     }
-    if checks || record.rules.strict_members != before.rules.strict_members {
+    if checks || has_changed {
         warnings.extend(
             guards::restore(&record.rules, &record.args.tool).err().as_ref().map(install::guard_warning),
         );
     }
-    let notes = |record: &Record| (record.modified, record.output_filter, record.container_stopped_at);
+    let notes = |record: &Record| {
+        (record.modified, record.output_filter, record.container_stopped_at, record.stopped_addresses.clone())
+    };
     if has_changed || notes(&record) != notes(&before) {
         install::save(&record, warnings);
     }

@@ -22,9 +22,9 @@ use outrigger_net::{
     tls::{self, TlsError},
 };
 use outrigger_rt::clock;
-use outrigger_snapshot::{AcceptedPorts, Onward, Sidecar};
-use outrigger_telemetry::metrics::TlsMetrics;
-use outrigger_types::SpiffeId;
+use outrigger_snapshot::{AcceptedPorts, Onward, Sidecar, Sidecars};
+use outrigger_telemetry::metrics::{Registry, TlsMetrics};
+use outrigger_types::{Direction, SpiffeId};
 
 pub use self::wire::{ForwardRequest, ForwardResponse, ForwardResult};
 use super::prepared::{self, Key};
@@ -289,6 +289,20 @@ pub(crate) async fn query_accepted_ports(
         }
     }
     last
+}
+
+/// Takes the next step in finding out whether a member has `ip`, as a call there would. The result shows in `known`, or in a later
+/// snapshot. Takes at most three seconds. Cancel-safe.
+pub async fn check_address(known: &Sidecars, ip: IpAddr, registry: &Arc<Registry>) {
+    match known.uncalled.members.get(&ip).and(known.uncalled.wanted.as_ref()) {
+        // If the queue is full, the next step asks again.
+        Some(wanted) => drop(wanted.try_send(ip)),
+        None => {
+            let handshakes =
+                TlsMetrics::resolve(registry, Direction::Outbound, &TlsRefusal::ALL.map(TlsRefusal::as_str));
+            test_claims(&known.claims_to_test(ip, clock::now()), &handshakes).await;
+        }
+    }
 }
 
 /// Asks each of `claims` at the address that it claims. A response proves the claim, because the sidecar has shown its

@@ -270,8 +270,8 @@ fn capture(gap: CaptureGap) -> String {
                 .to_owned()
         }
         CaptureGap::OutboundRule(port) => format!(
-            "this machine's firewall has rules for outbound connections, but none for port {port} of loopback, where captured ones \
-             go: it blocks all of them or checks none"
+            "this machine's firewall has outbound rules for single users, but none for port {port} of loopback, where captured calls \
+             go: a list of allowed hosts would bypass them"
         ),
         CaptureGap::Capability => format!("the sidecar lacks CAP_NET_RAW: {SOURCE}, and {CONNECT}"),
         CaptureGap::SourceRules => {

@@ -7,7 +7,7 @@ from harness.checks import wait_for
 from harness.needs import not_tried
 from tools.capture_guide import CONFIG
 from tools.coexistence.rules import set_hosts
-from tools.coexistence.site import APP, CLOSED, OTHER, OUTSIDE, PATIENCE_SECONDS, SHOP, UNMESHED, WEB, Site
+from tools.coexistence.site import APP, CLOSED, CURL, OTHER, OUTSIDE, PATIENCE_SECONDS, SHOP, UNMESHED, WEB, Site
 
 RULES_STATUS = f"outrigger iptables status -c {CONFIG} --uid outrigger"
 INBOUND_FIREWALL = """iptables -A INPUT -i lo -j ACCEPT; iptables -A INPUT -m state --state ESTABLISHED,RELATED -j ACCEPT
@@ -136,6 +136,48 @@ def without_tc() -> None:
         site.agrees(HEALTHY)
 
 
+def bridged(site: Site, options: str) -> None:
+    """A network namespace stands for a container on a network with a name of its own."""
+    shop, web, further, claimed = site.shop, site.web, "10.0.0.12", "10.0.0.13"
+    web.run(f"ip address add {further}/24 dev lan")
+    # Both machines have this address, but the member's is in a network that nobody reaches.
+    site.outside.run(f"ip address add {claimed}/24 dev lan")
+    web.run(f"""echo 1 > /proc/sys/net/ipv4/conf/all/arp_ignore; ip link add name private up type veth peer name unused
+        ip link set unused up; ip address add {claimed}/32 dev private""")
+    shop.serve(8080)
+    site.join(options)
+    site.reaches(web, APP)
+    shop.run("""ip link add name backend up type bridge; ip address add 172.30.0.1/24 dev backend; ip netns add box
+        ip link add name boxed up master backend type veth peer name eth0 netns box
+        ip -n box link set eth0 up; ip -n box address add 172.30.0.2/24 dev eth0; ip -n box route add default via 172.30.0.1
+        echo 1 > /proc/sys/net/ipv4/ip_forward; iptables -t nat -A POSTROUTING -s 172.30.0.0/24 -j MASQUERADE""")
+
+    def gets(ip: str) -> bool:
+        return shop.succeeds(f"ip netns exec box {CURL} --max-time 1 {ip}:8080")
+
+    def stopped() -> str:
+        return shop.attempt("iptables-save -t mangle" if options else "nft list table inet outrigger_bridge").stdout
+
+    site.soon(lambda: all(word in stopped() for word in ("backend", further, claimed)), "the rules follow", stopped)
+    site.check(gets(OUTSIDE), "a container reaches a host outside the mesh")
+    wire = site.watch_wire(f"(dst host {WEB} or dst host {further}) and tcp dst port 8080")
+    site.check(not gets(WEB) and not gets(further), "its calls to both addresses of a member fail")
+    site.soon(lambda: gets(claimed), "a false claim does not keep it from the host that has the address", stopped)
+    site.check(not gets(WEB) and not gets(further), "the true addresses stay closed")
+    site.check(not (packets := wire()), "the wire shows no packet for them", packets[:3])
+    site.check("containers-stopped" in shop.status(), "the status says why", shop.status())
+
+
+def bridge() -> None:
+    with Site("a bridge with any name") as site:
+        bridged(site, "")
+
+
+def bridge_no_nft() -> None:
+    with Site("a bridge with any name, with iptables") as site:
+        bridged(site, "--no-nft")
+
+
 def full_table() -> None:
     # The limit is the same for all network namespaces, but each has its own count.
     limit = int(Path("/proc/sys/net/netfilter/nf_conntrack_max").read_text(encoding="utf-8"))
@@ -176,4 +218,5 @@ def without_capture() -> None:
         site.misses(site.outside, APP)
 
 
-CASES = [notrack, notrack_no_nft, earlier_nat, without_ipv6, cis_firewall, without_tc, full_table, without_capture]
+CASES = [notrack, notrack_no_nft, earlier_nat, without_ipv6, cis_firewall, without_tc, bridge, bridge_no_nft, full_table,
+         without_capture]

@@ -1,5 +1,6 @@
 """The rules that a machine had before capture mean what they meant: closed ports, outbound rules, Tailscale and Cilium."""
 
+from tools.capture_guide import CONFIG
 from tools.coexistence.matrix import prepare, start
 from tools.coexistence.site import APP, OTHER, OUTSIDE, UNMESHED, WEB, Site
 
@@ -97,6 +98,32 @@ def outbound_rules() -> None:
         site.soon(lambda: "port 15001" not in shop.status(), "the warning ends", shop.status)
 
 
+def user_rules() -> None:
+    with Site("rules for single users") as site:
+        shop, allowed = site.shop, f"{OUTSIDE}:443"
+        site.outside.serve(443)
+        shop.serve(8080)
+        site.join()
+        site.reaches(site.web, APP)
+        reject = "iptables -A OUTPUT -p tcp --dport 443 -m owner --uid-owner nobody -j REJECT"
+        shop.run(reject)
+        with site.repeating(lambda: not shop.gets(allowed, "nobody"), "a rejected user does not get out"):
+            check_unchecked_hosts(site)
+            site.soon(lambda: "single users" in shop.status() and "port 15001" in shop.status(), "the status says why", shop.status)
+            said = shop.run(f"outrigger iptables apply -c {CONFIG} --uid outrigger")
+            site.check("is not enforced" in said, "so does `apply`", said)
+            site.reaches(shop, allowed)
+            site.step = "with a rule for port 15001"
+            shop.run(reject.replace("443", "15001"))
+            site.soon(lambda: not shop.gets(UNMESHED) and "port 15001" not in shop.status(), "the list is enforced", shop.status)
+            site.check(shop.gets(allowed, "daemon"), "another user gets out")
+        site.step = "when the rules come after the list, as in a boot"
+        shop.run("iptables -F OUTPUT")
+        site.soon(lambda: shop.gets(allowed, "nobody") and not shop.gets(UNMESHED), "the list is enforced without them")
+        shop.run(reject)
+        site.soon(lambda: not shop.gets(allowed, "nobody"), "they hold again")
+
+
 def set_hosts(site: Site, seconds: int) -> tuple[bool, str]:
     """Gives `shop` a list of hosts. Returns whether the command reports it as applied, and its output."""
     done = site.web.attempt(f"outrigger policies set shop 'egress.hosts=[\"{OUTSIDE}:443\"]' --wait {seconds}s")
@@ -133,4 +160,4 @@ def hosts() -> None:
         site.misses(shop, UNMESHED)
 
 
-CASES = [permissive, tailscale, marks, outbound_rules, hosts]
+CASES = [permissive, tailscale, marks, outbound_rules, user_rules, hosts]
