@@ -130,11 +130,27 @@ impl EmbeddedStore {
             OperatorRequest::Order(command) => {
                 self.execute_command(node, command).await.map(OperatorResponse::Done)
             }
-            OperatorRequest::Preview(command) => steps(command, &self.membership(node)).map(|steps| {
+            OperatorRequest::Preview(command) => self.plan(node, command).await.map(|steps| {
                 let describe = |step| voters::describe_step(node, &self.inner.peers, step);
                 OperatorResponse::Done(CommandOutcome { steps: steps.into_iter().map(describe).collect() })
             }),
         })
+    }
+
+    /// Returns the steps of `command`. A server that has just started is ready before the leader has tried it again, so it
+    /// gets some time to respond.
+    async fn plan(
+        &self,
+        node: &Node,
+        command: &OperatorCommand,
+    ) -> Result<Vec<MembershipStep>, MembershipError> {
+        for _ in 1..MAX_ATTEMPTS {
+            match steps(command, &self.membership(node)) {
+                Err(MembershipError::Silent(_) | MembershipError::Alone) => sleep(STEP_RETRY_DELAY).await,
+                planned => return planned,
+            }
+        }
+        steps(command, &self.membership(node))
     }
 
     /// Executes `order` on `node`, the leader. A cancelled command may be partly executed; it can be repeated.
@@ -144,7 +160,7 @@ impl EmbeddedStore {
         order: &OperatorCommand,
     ) -> Result<CommandOutcome, MembershipError> {
         let mut done = Vec::new();
-        for step in steps(order, &self.membership(node))? {
+        for step in self.plan(node, order).await? {
             let description = voters::describe_step(node, &self.inner.peers, step);
             self.step_with_retries(node, step).await.map_err(MembershipError::Failed)?;
             done.push(description);
