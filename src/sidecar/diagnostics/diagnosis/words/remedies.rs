@@ -111,7 +111,8 @@ fn capture(gap: CaptureGap) -> Option<String> {
     match gap {
         CaptureGap::Members | CaptureGap::Hosts => Some(WATCH.to_owned()),
         CaptureGap::OutboundRule(port) => Some(format!(
-            "add a rule that says who may connect there, such as `ufw allow out to 127.0.0.1 port {port} proto tcp`"
+            "add a rule that says who may connect there, and so reach every host on the list, such as \
+             `iptables -I OUTPUT -p tcp --dport {port} -m owner --uid-owner USER -j REJECT`"
         )),
         _ => None,
     }
