@@ -5,6 +5,7 @@
 mod versions;
 
 use std::{
+    borrow::Cow,
     net::SocketAddr,
     sync::{Arc, atomic::Ordering::Relaxed},
 };
@@ -21,8 +22,8 @@ use outrigger_types::{EndpointAddress, EndpointState, Mono, Tags};
 
 /// Most endpoints that are skipped because another thread took their last probe slot since the pick.
 const MAX_PROBE_RACES: usize = 4;
-/// Longest list of tried endpoints.
-const MAX_TRIED: usize = outrigger_policy::retry::MAX_ATTEMPTS;
+/// Most endpoints that one request or connection tries. Each pick goes through that list.
+const MAX_TRIED: usize = 200;
 
 impl Cluster {
     /// The local application at `address` in place of its own. Both count into the same live state.
@@ -100,20 +101,33 @@ impl Cluster {
         rng: &mut fastrand::Rng,
         accepts: impl Fn(&Endpoint) -> bool,
     ) -> Option<(usize, Admission)> {
-        let mut excluded = [usize::MAX; MAX_TRIED + MAX_PROBE_RACES];
-        let tried = &tried[..tried.len().min(MAX_TRIED)];
-        excluded[..tried.len()].copy_from_slice(tried);
-        for count in tried.len()..tried.len() + MAX_PROBE_RACES {
-            let index = self.selection(selection).pick(&excluded[..count], key, now, rng)?;
+        let mut passed_over = [usize::MAX; MAX_PROBE_RACES];
+        for count in 0..MAX_PROBE_RACES {
+            let excluded = match tried {
+                [] => Cow::Borrowed(&passed_over[..count]),
+                _ => Cow::Owned([tried, &passed_over[..count]].concat()),
+            };
+            let index = self.selection(selection).pick(&excluded, key, now, rng)?;
             let endpoint = &self.endpoints[index];
             if accepts(endpoint)
                 && let Some(admission) = endpoint.admit(now)
             {
                 return Some((index, admission));
             }
-            excluded[count] = index;
+            passed_over[count] = index;
         }
         None
+    }
+
+    /// Whether it is worth going on after the endpoints in `tried` have failed: another still counts as available. Most of a service
+    /// can end at once, long before that is known. Each failure counts against its endpoint, so few requests have to search.
+    pub fn has_hope(&self, selection: SelectionId, tried: &[usize], now: Mono) -> bool {
+        let is_hopeful = |index: usize| {
+            let endpoint = &self.endpoints[index];
+            endpoint.is_usable() && endpoint.eligible(now) && !tried.contains(&index)
+        };
+        tried.len() < MAX_TRIED
+            && self.selection(selection).groups().iter().any(|group| group.indices().any(is_hopeful))
     }
 
     /// Draws an endpoint of `selection`, and admits a test there if it needs one. The default balancer would otherwise

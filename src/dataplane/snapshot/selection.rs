@@ -13,9 +13,6 @@ use outrigger_policy::{
 };
 use outrigger_types::{Circuit, Mono, Tags};
 
-/// Most endpoints that a pick can exclude.
-const MAX_EXCLUDED: usize = 16;
-
 /// Index of a selection of a service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SelectionId(pub(super) usize);
@@ -78,10 +75,8 @@ impl Group {
         let Some(members) = &self.members else {
             return self.balancer.pick_for(&self.endpoints, tried, key, now, rng);
         };
-        let mut local_tried = [usize::MAX; MAX_EXCLUDED];
-        let known = tried.iter().filter_map(|index| members.binary_search(index).ok());
-        let count = local_tried.iter_mut().zip(known).map(|(slot, index)| *slot = index).count();
-        let picked = self.balancer.pick_for(&self.endpoints, &local_tried[..count], key, now, rng)?;
+        let tried: Vec<usize> = tried.iter().filter_map(|index| members.binary_search(index).ok()).collect();
+        let picked = self.balancer.pick_for(&self.endpoints, &tried, key, now, rng)?;
         members.get(picked).copied()
     }
 }

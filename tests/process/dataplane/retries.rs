@@ -1,6 +1,7 @@
 //! Which failed requests are retried, and which must not be.
 
 use serde_json::json;
+use tokio::net::TcpSocket;
 
 use crate::support::{
     App, Client, Connection, Sidecar, get, ok, send,
@@ -25,6 +26,17 @@ async fn resetting() -> App {
     .await
 }
 
+/// Addresses that refuse connections for as long as their sockets live.
+pub(super) fn refusing(count: usize) -> Vec<(TcpSocket, String)> {
+    let bound = |_| {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = socket.local_addr().unwrap().to_string();
+        (socket, address)
+    };
+    (0..count).map(bound).collect()
+}
+
 #[tokio::test]
 async fn a_get_goes_to_another_endpoint_after_a_refused_connection() {
     let app = App::with_body("alive").await;
@@ -45,6 +57,19 @@ async fn a_post_goes_to_another_endpoint_after_a_refused_connection_with_its_bod
     }
     let seen = app.requests();
     assert!(seen.len() == 6 && seen.iter().all(|request| request.body.data == b"hello"), "{seen:?}");
+}
+
+#[tokio::test]
+async fn a_post_finds_the_last_instance_of_a_service_whose_others_have_all_ended() {
+    let app = App::with_body("alive").await;
+    let ended = refusing(40);
+    let endpoints: Vec<String> = ended.iter().map(|(_, at)| at.clone()).chain([app.endpoint()]).collect();
+    let sidecar = Sidecar::start(api(&endpoints)).await;
+    let request = "POST / HTTP/1.1\r\nhost: h\r\ncontent-length: 5\r\n\r\nhello";
+    for _ in 0..6 {
+        assert_eq!(send(sidecar.outbound(), request).await.text(), "alive");
+    }
+    assert_eq!(app.requests().len(), 6);
 }
 
 #[tokio::test]

@@ -94,6 +94,16 @@ async fn a_connection_that_a_dead_application_does_not_accept_goes_to_another_in
 }
 
 #[tokio::test]
+async fn a_connection_finds_the_last_instance_of_a_service_whose_others_have_all_ended() {
+    let (app, ended) = (echo().await, super::retries::refusing(60));
+    let endpoints: Vec<String> = ended.iter().map(|(_, at)| at.clone()).chain([app.endpoint()]).collect();
+    let sidecar = Sidecar::start(postgres(&endpoints)).await;
+    for _ in 0..6 {
+        assert!(echoing(address(&sidecar, "db").await).await.is_some());
+    }
+}
+
+#[tokio::test]
 async fn a_tcp_health_check_asks_the_application_behind_the_sidecar() {
     let services = Services::new();
     let dead = services.instance(&unused_endpoint(), json!({ "service": { "protocol": "tcp" } })).await;

@@ -15,8 +15,11 @@ use std::time::Duration;
 
 use http::StatusCode;
 
-/// Maximum attempts of one request, including the first.
+/// Maximum attempts of one request that reach an endpoint, including the first.
 pub const MAX_ATTEMPTS: usize = 11;
+/// The search for an endpoint that accepts a connection ends after this many connect timeouts. Nothing is sent before one does, so
+/// more would be safe, but the client is waiting.
+pub const MAX_CONNECT_TIMEOUTS: u32 = 3;
 
 /// Retry settings of a route or a service.
 #[derive(Clone, Debug, PartialEq)]

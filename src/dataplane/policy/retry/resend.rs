@@ -39,8 +39,8 @@ pub struct Resendable<'a> {
 }
 
 impl RetryParams {
-    /// Number of unreachable endpoints that one request may skip without using retries: half of a service can fail at once,
-    /// and a refused connection costs the others nothing.
+    /// Number of unreachable endpoints that one request may skip in any case, without using retries: a refused connection costs the
+    /// others nothing.
     pub const MAX_UNSENT: usize = 5;
 
     /// Whether `request` may be sent again. Budgets and the remaining time may still prevent it.

@@ -162,6 +162,11 @@ impl Search<'_> {
         self.cluster.endpoints.iter().position(|one| one.live.id() == endpoint)
     }
 
+    /// Those of [`Self::tried`].
+    pub(crate) fn tried_indices(&self) -> Vec<usize> {
+        self.tried.iter().filter_map(|id| self.index_of(*id)).collect()
+    }
+
     fn follow_snapshot(&mut self) {
         let snapshot = self.snapshots.peek();
         let is_successor = |new: &&Arc<Cluster>| {

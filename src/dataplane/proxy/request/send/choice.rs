@@ -91,7 +91,7 @@ impl RetryLoop<'_> {
 
     /// Whether there are untried endpoints, after `more` further attempts.
     pub(super) fn has_untried(&self, history: &AttemptHistory, more: usize) -> bool {
-        history.attempts + more < self.cluster.selection(self.selection).len()
+        history.attempts() + more < self.cluster.selection(self.selection).len()
     }
 
     /// Returns the error if no endpoint can be chosen.
@@ -117,7 +117,7 @@ impl RetryLoop<'_> {
             || is_down
             || (failure == Failure::NotConnected && (is_its_failure || result.is_ok()));
         self.has_lost_home.set(is_lost);
-        history.stays_home = !is_lost && history.attempts == 1;
+        history.stays_home = !is_lost && history.attempts() == 1;
     }
 
     /// Tells the first endpoint of a request if `responder` has answered in its place.

@@ -9,7 +9,7 @@ use crate::request::{
     record::{attempt_outcome, decision_log},
     respond::reply::GRPC_PUSHBACK,
 };
-use outrigger_policy::retry::{self, Cause, Failure, MAX_ATTEMPTS};
+use outrigger_policy::retry::{self, Cause, Failure, MAX_CONNECT_TIMEOUTS};
 use outrigger_rt::clock;
 use outrigger_telemetry::metrics::LimitKind;
 use outrigger_types::RetryDenied;
@@ -68,21 +68,24 @@ impl RetryLoop<'_> {
             // A retry would only add load to the single endpoint that just rejected the request.
             return Err(None);
         }
+        let now = clock::now();
+        let may_search_on = || {
+            now.since(in_progress.record.started) < self.cluster.params.connect_timeout * MAX_CONNECT_TIMEOUTS
+                && self.cluster.has_hope(self.selection, history.endpoints(), now)
+        };
         let skips_endpoint = failure.is_unsent()
-            && history.unsent < retry::RetryParams::MAX_UNSENT
-            && history.attempts + (self.policy.attempts as usize) < MAX_ATTEMPTS
-            && self.has_untried(history, 0);
+            && self.has_untried(history, 0)
+            && (history.unsent < retry::RetryParams::MAX_UNSENT || may_search_on());
         if skips_endpoint {
             self.may_resend(Cause::Failed { failure, attempts: 1 }, outgoing)?;
             history.unsent += 1;
             return Ok(Duration::ZERO);
         }
-        let attempts = u32::try_from(history.attempts - history.unsent).unwrap_or(u32::MAX);
+        let attempts = u32::try_from(history.attempts() - history.unsent).unwrap_or(u32::MAX);
         self.may_resend(Cause::Failed { failure, attempts }, outgoing)?;
         if self.is_downstream_retry {
             return Err(Some(RetryDenied::Attempts));
         }
-        let now = clock::now();
         let delay = self.retry_delay(failure, result, history)?;
         let median_latency = self.cluster.live.latency(50, now).unwrap_or_default();
         if in_progress.deadline.remaining(now).unwrap_or(MAX_RETRY_DELAY) <= delay + median_latency {
@@ -126,7 +129,7 @@ impl RetryLoop<'_> {
             // The request caused no load: it is sent to another endpoint immediately, like Finagle's requeues.
             return Ok(Duration::ZERO);
         }
-        let retry = u32::try_from(history.attempts).unwrap_or(u32::MAX);
+        let retry = u32::try_from(history.attempts()).unwrap_or(u32::MAX);
         Ok(self.policy.backoff.delay(retry, rng))
     }
 }

@@ -44,7 +44,7 @@ use crate::{
 use outrigger_policy::{
     classify::Outcome,
     queue::Declined,
-    retry::{Cause, Failure, MAX_ATTEMPTS, Resendable, RetryParams},
+    retry::{Cause, Failure, Resendable, RetryParams},
     usual::RequestKind,
 };
 use outrigger_rt::{boxed, clock};
@@ -101,8 +101,7 @@ impl RequestInProgress<'_> {
 /// The attempts so far.
 #[derive(Default)]
 struct AttemptHistory {
-    endpoints: [usize; MAX_ATTEMPTS],
-    attempts: usize,
+    endpoints: Vec<usize>,
     /// Attempts that never reached their endpoint and were followed by one elsewhere. They do not count as retries.
     unsent: usize,
     /// Whether the last attempt never reached its endpoint.
@@ -119,7 +118,11 @@ struct AttemptHistory {
 
 impl AttemptHistory {
     fn endpoints(&self) -> &[usize] {
-        &self.endpoints[..self.attempts]
+        &self.endpoints
+    }
+
+    fn attempts(&self) -> usize {
+        self.endpoints.len()
     }
 }
 
@@ -201,8 +204,8 @@ impl RetryLoop<'_> {
             let endpoint = &self.cluster.endpoints[index];
             let could_not_serve = choice == Choice::Affinity && self.cannot_serve(endpoint, now);
             let hedge =
-                self.policy.hedge.filter(|_| history.attempts == 0 && self.can_hedge(in_progress.outgoing));
-            let mut trial = match (history.attempts, hedge) {
+                self.policy.hedge.filter(|_| history.attempts() == 0 && self.can_hedge(in_progress.outgoing));
+            let mut trial = match (history.attempts(), hedge) {
                 (0, None) => {
                     self.begin_trial((index, choice), in_progress.outgoing, in_progress.deadline, now)
                 }
@@ -302,8 +305,7 @@ impl RetryLoop<'_> {
                 }
             },
         };
-        history.endpoints[history.attempts] = index;
-        history.attempts += 1;
+        history.endpoints.push(index);
         history.last_unsent = failure.is_unsent();
         if failure.is_unprocessed() {
             self.cluster.endpoints[index].live.track_record().note_refused();

@@ -20,7 +20,7 @@ use crate::{
 use outrigger_policy::{
     balance::BalanceParams,
     queue::{Condition, Declined},
-    retry::{Failure, MAX_ATTEMPTS, RetryParams},
+    retry::{Failure, RetryParams},
     usual::RequestKind,
 };
 use outrigger_rt::clock;
@@ -129,10 +129,7 @@ impl RetryLoop<'_> {
 
     #[inline]
     fn has_other_place(&self, history: &AttemptHistory) -> bool {
-        !self.is_bound()
-            && self.has_untried(history, 1)
-            && history.unsent < RetryParams::MAX_UNSENT
-            && history.attempts + (self.policy.attempts as usize) + 1 < MAX_ATTEMPTS
+        !self.is_bound() && self.has_untried(history, 1) && history.unsent < RetryParams::MAX_UNSENT
     }
 
     /// Prepares `history` for the next attempt. Returns the result of the request if it has ended meanwhile, or if it was
@@ -249,8 +246,8 @@ impl RetryLoop<'_> {
                 None
             }
             Declined::Unfit if self.has_other_place(history) => {
-                history.endpoints[history.attempts] = index;
-                (history.attempts, history.unsent) = (history.attempts + 1, history.unsent + 1);
+                history.endpoints.push(index);
+                history.unsent += 1;
                 // If no other is available, this one is better than one that is known to be unhealthy.
                 history.last_unsent = false;
                 None

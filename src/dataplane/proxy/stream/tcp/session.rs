@@ -35,7 +35,7 @@ use outrigger_net::{
 };
 use outrigger_policy::{
     balance::{HashOn, Hashing, hash_key},
-    retry::MAX_ATTEMPTS,
+    retry::{MAX_ATTEMPTS, MAX_CONNECT_TIMEOUTS},
     route::RequestView,
     usual::RequestKind,
 };
@@ -47,9 +47,6 @@ use outrigger_telemetry::{
 };
 use outrigger_types::{Direction, EndpointAddress, Mono};
 
-/// No further endpoint is tried after this many connect timeouts. Nothing is sent before one accepts, so more would be
-/// safe, but the client is waiting.
-const MAX_CONNECT_TIMEOUTS: u32 = 3;
 /// The reason of a connection that was closed because of `only_healthy`.
 const UNHEALTHY: &str = "unhealthy";
 
@@ -580,7 +577,11 @@ async fn try_endpoints(
     }
     let (since, limit, mut connecting) =
         (clock::now(), search.cluster.params.connect_timeout, Duration::ZERO);
-    while search.tried.len() < MAX_ATTEMPTS && connecting < limit * MAX_CONNECT_TIMEOUTS {
+    let has_hope = |search: &Search<'_>| {
+        search.cluster.has_hope(search.selection, &search.tried_indices(), clock::now())
+    };
+    while connecting < limit * MAX_CONNECT_TIMEOUTS && (search.tried.len() < MAX_ATTEMPTS || has_hope(search))
+    {
         let Some((mut admission, offer)) = choose(worker, search, key, (socket, since)).await? else { break };
         let (cluster, endpoint) = (Arc::clone(&search.cluster), Arc::clone(admission.endpoint()));
         search.tried.push(endpoint.live.id());
@@ -633,7 +634,7 @@ async fn choose(
 ) -> Result<Option<(Admission, Option<Pending>)>, ConnectFailure> {
     loop {
         let (cluster, selection, now) = (Arc::clone(&search.cluster), search.selection, clock::now());
-        let tried: Vec<usize> = search.tried.iter().filter_map(|id| search.index_of(*id)).collect();
+        let tried = search.tried_indices();
         let available = cluster.admit(selection, &tried, key, now, &mut search.rng);
         let Some((drawn, admission)) =
             available.or_else(|| cluster.admit_any(selection, &tried, now, &mut search.rng))
