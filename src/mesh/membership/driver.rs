@@ -1,14 +1,16 @@
-//! Runs one member: handles its sockets and timers, and publishes its view of the mesh. `core` makes the decisions,
-//! `connection.rs` has the TCP connections, and `peer_sync.rs` decides when to connect to which member.
+//! Runs one member: handles its sockets and timers, and publishes its view of the mesh. `core` makes the decisions, and
+//! `connection.rs` has the TCP connections.
 
 mod calls;
+mod exchanges;
 mod key_rotation;
 mod notices;
 mod own_address;
-mod peer_sync;
 mod release_0_4;
 mod requests;
+mod response;
 mod start;
+mod tasks;
 mod trust_sync;
 mod twins;
 
@@ -27,16 +29,18 @@ use tokio::{
 };
 
 use super::{
-    Facts, GossipKeyUsage, JoinObstacle, JoinState, KeyringRequest, MemberId, MemberState, MembershipView,
-    Needs, UdpTest,
+    Facts, GossipKeyUsage, JoinObstacle, JoinState, KeyringRequest, Lookup, MemberId, MembershipView, Needs,
+    UdpTest,
     connection::{MemberConnector, MemberInfo, SessionLimiter},
     core::{
         calls_tag::with_calls,
         encryption::{Keyring, MAX_SEALED, Opener, Sealer},
+        joining::Joining,
         machine::{Event, Machine, Output},
-        message::Twin,
         names::Certified,
+        outcasts::Outcasts,
         packet,
+        twins::Twins,
     },
     data_dir::{DataDir, NodeGeneration},
     event_log::EventLog,
@@ -51,11 +55,10 @@ use outrigger_telemetry::metrics::{GossipDrop, GossipKind, GossipSide};
 use outrigger_trust::Trust;
 use outrigger_types::{Mono, OperatorKey};
 use own_address::AddressWatch;
-use peer_sync::{PeerSync, TaskResult};
 use requests::{InboundRequest, SessionOutcome, serve_session};
 pub use start::{Membership, StartError};
-use trust_sync::TrustSync;
-use twins::Twins;
+use tasks::TaskResult;
+use trust_sync::{TrustSync, is_certified, lazy_contacts};
 
 /// Maximum number of packets that are read in a row.
 const MAX_READ_BATCH: usize = 256;
@@ -86,19 +89,17 @@ struct QueryLink {
     admitted: mpsc::Sender<Handover>,
 }
 
+/// See [`crate::Handle::certificate_of`].
+type Certificates = Arc<Mutex<BTreeMap<MemberId, Arc<CertificateInfo>>>>;
+
 /// A running member.
 struct Driver {
     machine: Machine,
+    joining: Joining,
     twins: Twins,
+    outcasts: Outcasts,
     operator: Option<OperatorKey>,
-    /// See [`crate::Handle::certificate_of`].
-    certificates: Arc<Mutex<BTreeMap<MemberId, Arc<CertificateInfo>>>>,
-    /// See the fields of these names in [`MembershipView`].
-    removed: BTreeSet<MemberId>,
-    revoked: BTreeSet<MemberId>,
-    same_certificate: BTreeSet<MemberId>,
-    /// Whether a member has called this node's certificate revoked, and none has accepted it since.
-    is_refused_as_revoked: bool,
+    certificates: Certificates,
     /// Whether several members were silent when the view was published. Otherwise a packet causes no search through the members.
     may_miss_several: bool,
     sealer: Sealer,
@@ -119,7 +120,8 @@ struct Driver {
     far_connector: MemberConnector,
     /// `None` to follow all members.
     needs: watch::Sender<Option<Needs>>,
-    peer_sync: PeerSync,
+    lookup: Lookup,
+    tasks: JoinSet<TaskResult>,
     /// Members that somebody wants checked.
     requested: watch::Sender<BTreeSet<MemberId>>,
     /// Whether somebody waits for the checks that run.
@@ -158,7 +160,7 @@ impl Driver {
         let mut buffer = vec![0; MAX_SEALED + 1];
         let (mut needs, mut requested) = (self.needs.subscribe(), self.requested.subscribe());
         self.publish_facts();
-        if let Some(before) = self.remembered.own.filter(|before| *before != self.twins.own.address) {
+        if let Some(before) = self.remembered.own.filter(|before| *before != self.machine.address()) {
             self.compare_with(before);
         }
         loop {
@@ -182,7 +184,7 @@ impl Driver {
                 Some(joined) = self.sessions.join_next() => if let Ok(outcome) = joined {
                     self.record_session(outcome);
                 },
-                Some(result) = self.peer_sync.tasks.join_next() => if let Ok(result) = result {
+                Some(result) = self.tasks.join_next() => if let Ok(result) = result {
                     self.on_task_done(result);
                 },
                 Some((order, reply)) = commands.recv() => self.run_keyring_order(order, reply),
@@ -232,7 +234,7 @@ impl Driver {
             };
             self.journal.metrics.record_message(GossipKind::Udp, GossipSide::Received, length);
             match self.opener.open(&buffer[..length], &self.keyring) {
-                Ok(_) if self.twins.own.is_copy => {}
+                Ok(_) if self.twins.is_copy() => {}
                 Ok((sender, packet)) => {
                     self.dirty |= self.unreached.take().is_some() || self.view.borrow().hears_nobody;
                     let now = clock::now();
@@ -257,7 +259,7 @@ impl Driver {
         for output in self.machine.take_outputs() {
             match output {
                 // Not even its leave, which would end the original for the others.
-                _ if self.twins.own.is_copy => {}
+                _ if self.twins.is_copy() => {}
                 Output::Send { to, packet } => self.send_packet(&packet, to),
                 Output::Call(call) => self.start_call(call),
                 Output::AskServers(id) => self.ask_servers(id),
@@ -310,11 +312,11 @@ impl Driver {
                  the gossip key, then restart this node"
             );
         }
-        let Twin { id, start: (_, salt), .. } = self.twins.own;
+        let (id, salt) = (self.machine.own_record().id, self.twins.salt());
         self.sealer = Sealer::new(&self.connector.cluster, id, generation, salt);
         let data_dir = Arc::clone(&self.data_dir);
         // Without it, the next start uses the current time, which is later.
-        self.peer_sync.tasks.spawn_blocking(move || {
+        self.tasks.spawn_blocking(move || {
             if let Err(error) = data_dir.persist_node(NodeGeneration { id, generation }) {
                 tracing::warn!(%error, "cannot write node state to mesh.data_dir");
             }
@@ -324,41 +326,22 @@ impl Driver {
 
     /// The members that count now.
     fn current_view(&self) -> MembershipView {
-        let mut view = self.machine.view(clock::now());
-        view.removed = view.members.extract_if(.., |member| self.is_removed(member.id)).collect();
-        view.stranding = self.missing_key(clock::now());
-        if self.twins.own.is_copy {
-            view.members.retain(|member| view.own == Some(member.id));
-            view.is_isolated = false;
-        }
-        view.same_certificate = self.same_certificate.iter().copied().collect();
-        view.revoked = self.revoked.iter().copied().collect();
-        view.drop_succeeded();
-        // One member could say that of anybody.
-        view.is_shut_out = self.is_refused_as_revoked
-            && (self.machine.hears_nobody(clock::now())
-                || view.is_isolated
-                || view.count(MemberState::Alive) <= 1);
+        let now = clock::now();
+        let mut view = self.machine.view(now);
+        self.outcasts.mark(&mut view, &self.machine, &is_certified(&self.certificates, &self.connector), now);
         view.is_shut_out |= self.is_banned();
-        (view.copies, view.original) = (self.twins.copies(), self.twins.original);
+        view.stranding = self.missing_key(now);
+        view.join_state = self.joining.state(self.remembered.addresses().next().is_some());
+        if let Some((problem, obstacle)) = self.joining.problem() {
+            (view.join_problem, view.join_obstacle) = (Some(Arc::clone(problem)), *obstacle);
+        }
+        self.twins.mark(&mut view);
         view
     }
 
     fn publish(&mut self) {
-        self.removed.retain(|id| self.machine.state(*id).is_some());
-        self.revoked.retain(|id| self.machine.state(*id).is_some());
-        let is_live = |id: &MemberId| {
-            self.machine.roster.believed_status(*id).is_some_and(|status| status.state.is_live())
-        };
-        self.same_certificate.retain(is_live);
+        self.outcasts.review(&mut self.machine, &is_certified(&self.certificates, &self.connector));
         let mut view = self.current_view();
-        (view.join_problem, view.join_obstacle) = match view.original {
-            Some(original) => {
-                (Some(format!("it is a copy of the member at {original}").into()), JoinObstacle::Other)
-            }
-            None => (self.peer_sync.join_problem.clone(), self.peer_sync.join_obstacle),
-        };
-        view.join_state = self.join_state();
         view.gone_addresses.clone_from(&self.addresses.gone);
         self.may_miss_several = view.misses_several(clock::now());
         if let Some(own) = self.unreached.filter(|_| view.join_state == JoinState::Joined) {
@@ -368,7 +351,6 @@ impl Driver {
             (view.join_state, view.join_problem) = (JoinState::Trying, Some(problem.into()));
             view.join_obstacle = JoinObstacle::Other;
         }
-        self.release_removed();
         self.machine.complete_view(&mut view, clock::now());
         let usage = key_rotation::key_usage(&self.keyring, &view);
         if **self.keys.borrow() != usage {
@@ -381,7 +363,7 @@ impl Driver {
             *last = Arc::new(view);
             has_changed
         });
-        self.queries.own.send_replace((!self.twins.own.is_copy).then(|| self.machine.own_info()));
+        self.queries.own.send_replace((!self.twins.is_copy()).then(|| self.machine.own_info()));
         self.journal.update_metrics(&self.view.borrow());
     }
 
@@ -401,14 +383,14 @@ impl Driver {
         self.dirty = true;
         if is_urgent {
             self.published_at = Mono::ZERO;
-            self.introduce();
+            self.joining.introduce(&mut self.machine);
         }
     }
 
     fn follow(&mut self, mut needs: Option<Needs>) {
         let certified =
             self.connector.mesh.as_ref().and_then(|mesh| Certified::of(&mesh.material().leaf.info));
-        self.machine.roster.certify(self.twins.own.id, None, certified.clone());
+        self.machine.roster.certify(self.machine.own_record().id, None, certified.clone());
         let own = &self.machine.own_record().facts;
         // With the certificate of another node, this may be a copy of it. The two only notice that when they meet.
         if let Some(needs) = needs.as_mut().filter(|_| certified.is_some_and(|given| given.node != own.node))
@@ -422,13 +404,6 @@ impl Driver {
     fn publish_if_awaited(&mut self) {
         if !self.machine.is_checking() && std::mem::take(&mut self.are_checks_awaited) {
             self.published_at = Mono::ZERO;
-        }
-    }
-
-    /// Tells some members at once whether this node takes requests.
-    fn introduce(&mut self) {
-        if self.peer_sync.has_synced && self.machine.own_record().facts.endpoint.is_some() {
-            self.machine.introduce();
         }
     }
 
@@ -469,7 +444,7 @@ impl Driver {
             self.machine.request_checks(self.machine.roster.misnamed().collect::<Vec<_>>());
         }
         self.tend_twins();
-        if self.twins.own.is_copy {
+        if self.twins.is_copy() {
             return;
         }
         for member in self.udp_test.tick() {
@@ -483,7 +458,8 @@ impl Driver {
             self.store_addresses();
         }
         self.tend_record();
-        self.reconnect_servers(clock::now());
+        let contacts = lazy_contacts(&self.remembered, &self.connector, &self.machine);
+        self.joining.reconnect_servers(&self.machine, contacts, clock::now());
         self.start_due_tasks();
     }
 
@@ -491,7 +467,7 @@ impl Driver {
     fn remember_members(&mut self) {
         let view = Arc::clone(&self.view.borrow());
         let Some(revision) = &mut self.remembered_revision else { return };
-        let address = self.twins.own.address;
+        let address = self.machine.address();
         let is_unsaved = std::mem::take(&mut self.addresses.is_unsaved);
         let has_moved = self.remembered.own.replace(address) != Some(address) || is_unsaved;
         let is_new = std::mem::replace(revision, view.revision) != view.revision;
@@ -500,7 +476,7 @@ impl Driver {
         }
         self.remembered_revision = None;
         let (data_dir, members) = (Arc::clone(&self.data_dir), self.remembered.clone());
-        self.peer_sync.tasks.spawn_blocking(move || {
+        self.tasks.spawn_blocking(move || {
             if let Err(error) = data_dir.persist_members(&members) {
                 tracing::warn!(%error, "cannot write the members to mesh.data_dir; the next start may need a seed");
             }
@@ -516,7 +492,7 @@ impl Driver {
             return;
         }
         let (data_dir, holdings) = (Arc::clone(&self.data_dir), addresses.stored());
-        self.peer_sync.tasks.spawn_blocking(move || {
+        self.tasks.spawn_blocking(move || {
             if let Err(error) = data_dir.persist_addresses(&holdings) {
                 tracing::error!(%error, "cannot write the addresses of members to mesh.data_dir; after a restart, calls to those that are down may leave in plaintext");
             }

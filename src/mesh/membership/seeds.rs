@@ -1,4 +1,4 @@
-//! The addresses of the seeds that vote on the first start of the store. Joining is in `driver/peer_sync.rs`.
+//! The addresses of the seeds that vote on the first start of the store. Joining is in `core/joining.rs`.
 
 use std::{collections::BTreeSet, future::Future, net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
 

@@ -1,14 +1,17 @@
-//! What is closed stays closed (ADR 0091), while members crash, stall, restart, move, end and lie, and the network fails.
+//! What is closed stays closed (ADR 0091), while members crash, stall, restart, drain, move, end and lie, and the network fails.
 
+mod connections;
 mod world;
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
 use outrigger::{
+    identity::ca::Stamp,
     membership::{
         Facts, Hold, Holding, MemberId, Routable,
         core::packet::{FactRecord, FullState, SwimState},
     },
+    trust::core::record::Removal,
     types::{DISPOSABLE_TAG, Mono, PORTS_TAG, Tags},
 };
 use world::{Planted, SERVERS, STEP, Sidecar, World, host};
@@ -34,6 +37,7 @@ struct Story {
     known: BTreeSet<(usize, usize, IpAddr)>,
     /// Members that will not start again.
     ended: Vec<usize>,
+    removed: BTreeSet<MemberId>,
     hosts: usize,
 }
 
@@ -49,8 +53,8 @@ impl Story {
             world.start(at);
         }
         let liar = world.add(host(LIAR), "liar");
-        let (agenda, known, ended) = Default::default();
-        let mut story = Self { world, agenda, liar, known, ended, hosts: MEMBERS };
+        let (agenda, known, ended, removed) = Default::default();
+        let mut story = Self { world, agenda, liar, known, ended, removed, hosts: MEMBERS };
         story.run(3 * SECOND)?;
         Ok(story)
     }
@@ -153,9 +157,9 @@ impl Story {
 
     fn fault(&mut self) {
         let (Some(any), Some(member)) = (self.pick(0), self.pick(SERVERS)) else { return };
-        match self.world.rng.u8(..12) {
+        match self.world.rng.u8(..13) {
             0 | 1 => {
-                self.world.sidecars[any].machine = None;
+                self.world.sidecars[any].process = None;
                 self.start_later(any, 30);
             }
             2 => self.world.sidecars[any].stalled_until = self.some_time(30),
@@ -168,13 +172,18 @@ impl Story {
                 self.release(member);
                 self.hosts += 1;
                 let sidecar = &mut self.world.sidecars[member];
-                (sidecar.machine, sidecar.host, sidecar.announced) =
+                (sidecar.process, sidecar.host, sidecar.announced) =
                     (None, host(self.hosts), host(self.hosts));
                 self.start_later(member, 5);
             }
             7 if self.ended.len() < 2 => self.end(member),
             8 => self.lie(member),
             9 => self.forge(member, any),
+            10 => {
+                let (until, has_endpoint) = (self.some_time(30), self.world.rng.bool());
+                let sidecar = &mut self.world.sidecars[any];
+                *if has_endpoint { &mut sidecar.draining_until } else { &mut sidecar.closed_until } = until;
+            }
             _ => {
                 let called = [self.world.sidecars[member].host, host(OUTSIDE)];
                 self.world.sidecars[any].called.extend(called);
@@ -201,12 +210,27 @@ impl Story {
         self.world.stop(at);
         self.ended.push(at);
         if !self.world.sidecars[at].is_disposable {
-            self.world.removed.insert(self.world.sidecars[at].id);
+            self.remove(at);
         }
         if self.world.rng.bool() {
             let successor = self.world.add(self.world.sidecars[at].host, "successor");
             self.start_later(successor, 5);
         }
+    }
+
+    /// The operator removes `at` through one server. The others have to find out.
+    fn remove(&mut self, at: usize) {
+        let Sidecar { id, certified, .. } = &self.world.sidecars[at];
+        self.removed.insert(*id);
+        let (service, members) = (certified.to_string(), [id.0].into());
+        let server = self.world.rng.usize(..SERVERS);
+        self.world.sidecars[server].removals.insert(Removal {
+            at: Stamp::from_unix(0),
+            service,
+            node: None,
+            members,
+        });
+        self.world.follow_record(server);
     }
 
     /// The liar starts with something of `victim`, or with the address of the outside host.
@@ -267,7 +291,7 @@ impl Story {
                 }
             }
             let is_outside = |holding: &&Arc<Holding>| {
-                holding.address.ip() == host(OUTSIDE) || self.world.removed.contains(&holding.member)
+                holding.address.ip() == host(OUTSIDE) || self.removed.contains(&holding.member)
             };
             if let Some(holding) =
                 view.addresses.iter().filter(is_outside).find(|one| one.hold != Hold::Refuted)
@@ -279,7 +303,7 @@ impl Story {
     }
 
     fn settle(&mut self) -> Result<(), String> {
-        self.world.sidecars[self.liar].machine = None;
+        self.world.sidecars[self.liar].process = None;
         let hosts: BTreeSet<IpAddr> = (1..=self.hosts).chain([OUTSIDE]).map(host).collect();
         self.world.sidecars.iter_mut().for_each(|sidecar| sidecar.called.clone_from(&hosts));
         let stalls = self.world.sidecars.iter().map(|sidecar| sidecar.stalled_until);
@@ -328,8 +352,8 @@ fn silence_opens_the_address_of_a_disposable_member_after_five_minutes_and_never
     let mut story = Story::new(1, None).unwrap();
     let open =
         |story: &Story| [lasting, disposable].map(|at| story.is_open(caller, story.world.sidecars[at].host));
-    story.world.sidecars[lasting].machine = None;
-    story.world.sidecars[disposable].machine = None;
+    story.world.sidecars[lasting].process = None;
+    story.world.sidecars[disposable].process = None;
     story.run(299 * SECOND).unwrap();
     assert_eq!(open(&story), [false, false]);
     story.ended.push(disposable);
@@ -339,14 +363,15 @@ fn silence_opens_the_address_of_a_disposable_member_after_five_minutes_and_never
 
     // After a restart, gossip no longer knows the member.
     story.world.start(caller);
+    story.run(SECOND).unwrap();
     let later = story.world.now.after(400 * 24 * 60 * 60 * SECOND);
     story.world.machine(caller).expire_addresses(true, later);
     story.run(SECOND).unwrap();
     assert_eq!(open(&story), [false, true]);
     story.release(lasting);
     story.ended.push(lasting);
-    story.world.removed.insert(story.world.sidecars[lasting].id);
-    story.run(SECOND).unwrap();
+    story.remove(lasting);
+    story.run(3 * SECOND).unwrap();
     assert_eq!(open(&story), [true, true]);
 }
 
@@ -355,7 +380,7 @@ fn a_machine_that_replaces_another_under_its_name_opens_the_old_address() {
     let (caller, replaced) = (2, 3);
     let mut story = Story::new(1, None).unwrap();
     let before = story.world.sidecars[replaced].host;
-    story.world.sidecars[replaced].machine = None;
+    story.world.sidecars[replaced].process = None;
     story.run(30 * SECOND).unwrap();
     assert!(!story.is_open(caller, before));
 
@@ -365,4 +390,29 @@ fn a_machine_that_replaces_another_under_its_name_opens_the_old_address() {
     story.world.start(replaced);
     story.run(5 * SECOND).unwrap();
     assert_eq!([before, host(50)].map(|ip| story.is_open(caller, ip)), [true, false]);
+}
+
+#[test]
+fn a_copy_gives_way_and_neither_takes_the_place_of_its_original_nor_opens_its_address() {
+    outrigger_testkit::for_each_seed(200, |seed| {
+        let mut story = Story::new(seed, None).unwrap();
+        let original = story.pick(0).unwrap();
+        let pause = STEP * story.world.rng.u32(..200);
+        story.run(pause).unwrap();
+        let Sidecar { id, host, ref certified, .. } = story.world.sidecars[original];
+        let service = Arc::clone(certified);
+        let keeps_address = story.world.rng.bool();
+        let copy = &mut story.world.sidecars[story.liar];
+        (copy.id, copy.certified, copy.named) = (id, Arc::clone(&service), service);
+        if keeps_address {
+            copy.announced = host;
+        }
+        story.world.start(story.liar);
+        story.run(15 * SECOND).unwrap();
+
+        let views = [story.liar, original].map(|at| &story.world.sidecars[at].view);
+        assert_eq!(views[0].original.map(|address| address.ip()), Some(host));
+        assert_eq!(views[1].copies, [(world::host(LIAR), 7946).into()]);
+        assert_eq!(story.settle(), Ok(()));
+    });
 }

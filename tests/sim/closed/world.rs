@@ -1,5 +1,5 @@
 //! Hosts with sidecars that prove their identities, in virtual time. It does what the driver of `membership` does: it carries packets,
-//! makes the calls that a machine asks for, and stores the addresses. `mod.rs` has the faults and what must hold.
+//! runs the periodic work, and stores the addresses. `connections.rs` has TCP, and `mod.rs` the faults and what must hold.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,20 +10,28 @@ use std::{
 
 use outrigger::{
     membership::{
-        AppProtocol, Facts, Health, Holding, MemberId, MembershipView, Needs, Profile, StoreRole,
+        AppProtocol, Facts, Health, Holding, MemberId, MembershipView, Needs, Profile, Seed, StoreRole,
         core::{
             addresses::Addresses,
-            machine::{Answer, Call, Failure, Machine, Output, Route, Setup, Word},
+            contacts::Contacts,
+            couriers::{Couriers, Errand},
+            joining::{Joining, Step},
+            machine::{Event, Machine, Output, Setup},
+            outcasts::Outcasts,
+            packet,
             tuning::Tuning,
+            twins::Twins,
         },
     },
-    types::{DISPOSABLE_TAG, Mono, PORTS_TAG, Tags},
+    trust::core::record::Removal,
+    types::{DISPOSABLE_TAG, Mono, PORTS_TAG, TRUST_TAG, Tags},
 };
+
+use super::connections::Task;
 
 pub(super) const STEP: Duration = Duration::from_millis(50);
 /// The interval of the driver's periodic work, in steps.
 const TICK: u32 = 5;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const SERVERS: usize = 2;
 
 /// A fault in what surrounds the machine, to show that the properties can fail.
@@ -37,6 +45,19 @@ pub(super) enum Planted {
     TrustsTheName,
 }
 
+/// What a running sidecar has in memory.
+pub(super) struct Process {
+    pub(super) machine: Machine,
+    pub(super) joining: Joining,
+    pub(super) twins: Twins,
+    pub(super) couriers: Couriers,
+    outcasts: Outcasts,
+    needs: Option<Needs>,
+    inbox: Vec<(MemberId, IpAddr, Vec<u8>)>,
+    /// Its connections, and when each began.
+    tasks: Vec<(Mono, Task)>,
+}
+
 /// A sidecar with its disk. It may be off.
 pub(super) struct Sidecar {
     pub(super) id: MemberId,
@@ -47,19 +68,18 @@ pub(super) struct Sidecar {
     pub(super) certified: Arc<str>,
     pub(super) named: Arc<str>,
     pub(super) is_disposable: bool,
-    pub(super) machine: Option<Machine>,
+    pub(super) process: Option<Process>,
     pub(super) stalled_until: Mono,
     /// Until then it announces no endpoint, as while its application starts.
     pub(super) closed_until: Mono,
+    /// Until then it is in maintenance, and says that it drains.
+    pub(super) draining_until: Mono,
     /// The addresses that its application calls.
     pub(super) called: BTreeSet<IpAddr>,
     pub(super) view: MembershipView,
     pub(super) disk: Vec<Arc<Holding>>,
-    needs: Option<Needs>,
-    next_exchange: Mono,
-    inbox: Vec<(MemberId, IpAddr, Vec<u8>)>,
-    /// What its machine has asked for, with the time.
-    waiting: Vec<(Mono, Output)>,
+    /// Its record of trust.
+    pub(super) removals: BTreeSet<Removal>,
 }
 
 pub(super) struct World {
@@ -69,16 +89,8 @@ pub(super) struct World {
     /// Pairs of hosts that do not reach each other, and the same for TCP alone.
     pub(super) cuts: BTreeSet<(IpAddr, IpAddr)>,
     pub(super) tcp_cuts: BTreeSet<(IpAddr, IpAddr)>,
-    pub(super) removed: BTreeSet<MemberId>,
-    planted: Option<Planted>,
+    pub(super) planted: Option<Planted>,
     steps: u32,
-}
-
-/// What a connection finds.
-enum Reached {
-    Sidecar(usize),
-    Stalled,
-    Nobody,
 }
 
 pub(super) fn host(number: usize) -> IpAddr {
@@ -87,14 +99,13 @@ pub(super) fn host(number: usize) -> IpAddr {
 
 impl World {
     pub(super) fn new(seed: u64, planted: Option<Planted>) -> Self {
-        let (sidecars, cuts, tcp_cuts, removed) = Default::default();
+        let (sidecars, cuts, tcp_cuts) = Default::default();
         Self {
             now: Mono::ZERO,
             rng: fastrand::Rng::with_seed(seed),
             sidecars,
             cuts,
             tcp_cuts,
-            removed,
             planted,
             steps: 0,
         }
@@ -102,7 +113,7 @@ impl World {
 
     /// Adds a sidecar that is off.
     pub(super) fn add(&mut self, at: IpAddr, service: &str) -> usize {
-        let (called, view, disk, inbox, waiting) = Default::default();
+        let (called, view, disk, removals) = Default::default();
         self.sidecars.push(Sidecar {
             id: MemberId(self.rng.u64(..)),
             host: at,
@@ -110,16 +121,14 @@ impl World {
             certified: service.into(),
             named: service.into(),
             is_disposable: false,
-            machine: None,
+            process: None,
             stalled_until: Mono::ZERO,
             closed_until: Mono::ZERO,
+            draining_until: Mono::ZERO,
             called,
             view,
             disk,
-            needs: None,
-            next_exchange: Mono::ZERO,
-            inbox,
-            waiting,
+            removals,
         });
         self.sidecars.len() - 1
     }
@@ -127,7 +136,10 @@ impl World {
     pub(super) fn facts(&self, at: usize) -> Facts {
         let sidecar = &self.sidecars[at];
         let disposable = sidecar.is_disposable.then_some((DISPOSABLE_TAG, "machine"));
-        let tags = [(PORTS_TAG, "all 8080")].into_iter().chain(disposable);
+        let tags = [(PORTS_TAG, "all 8080")]
+            .into_iter()
+            .chain(disposable)
+            .chain((at < SERVERS).then_some((TRUST_TAG, "1")));
         let address = SocketAddr::new(sidecar.announced, 7947);
         Facts {
             node: format!("node-{at}").into(),
@@ -144,7 +156,7 @@ impl World {
                 founded: None,
                 keyspaces: 0,
             }),
-            is_draining: false,
+            is_draining: self.now < sidecar.draining_until,
             load: 0,
             version: "0.6.0".into(),
             keys: vec![1],
@@ -166,23 +178,39 @@ impl World {
         if self.planted != Some(Planted::ForgetsAtRestart) {
             *machine.addresses() = Addresses::restore(sidecar.disk.clone());
         }
-        (sidecar.machine, sidecar.needs, sidecar.next_exchange) = (Some(machine), None, self.now);
-        (sidecar.inbox, sidecar.waiting, sidecar.stalled_until) = Default::default();
+        let seeds = gossip_addresses(0..SERVERS);
+        sidecar.stalled_until = Mono::ZERO;
+        sidecar.process = Some(Process {
+            joining: Joining::new(
+                seeds.iter().copied().map(Seed::Address).collect(),
+                &machine,
+                self.rng.fork(),
+                self.now,
+            ),
+            twins: Twins::new(&machine, self.rng.u32(..)),
+            couriers: Couriers::new(seeds, self.rng.fork(), self.now),
+            outcasts: Outcasts::default(),
+            machine,
+            needs: None,
+            inbox: Vec::new(),
+            tasks: Vec::new(),
+        });
+        self.follow_record(at);
         self.publish(at);
     }
 
     /// Stops a sidecar, which tells the others.
     pub(super) fn stop(&mut self, at: usize) {
-        if let Some(machine) = &mut self.sidecars[at].machine {
+        if let Some(Process { machine, .. }) = &mut self.sidecars[at].process {
             machine.leave(self.now, 0);
             machine.repeat_leave(self.now);
             self.flush(at);
         }
-        self.sidecars[at].machine = None;
+        self.sidecars[at].process = None;
     }
 
     pub(super) fn runs(&self, at: usize) -> bool {
-        self.sidecars[at].machine.is_some() && self.sidecars[at].stalled_until <= self.now
+        self.sidecars[at].process.is_some() && self.sidecars[at].stalled_until <= self.now
     }
 
     /// Advances by [`STEP`]. Returns whether the views are new.
@@ -193,13 +221,21 @@ impl World {
             if !self.runs(at) {
                 continue;
             }
-            for (sender, source, packet) in std::mem::take(&mut self.sidecars[at].inbox) {
-                self.machine(at).receive(sender, &packet, now).unwrap();
-                self.machine(at).hear(sender, source, false, now);
+            let digest = self.digest(at);
+            let Process { machine, twins, couriers, inbox, .. } = self.process(at);
+            for (sender, source, packet) in inbox.drain(..).filter(|_| !twins.is_copy()) {
+                couriers.note_packet(
+                    machine,
+                    sender,
+                    packet::trust_digest(&packet).map(|other| [other, digest]),
+                    now,
+                );
+                machine.receive(sender, &packet, now).unwrap();
+                machine.hear(sender, source, false, now);
             }
-            for (since, output) in std::mem::take(&mut self.sidecars[at].waiting) {
-                if !self.finish(at, &output, now.since(since)) {
-                    self.sidecars[at].waiting.push((since, output));
+            for (since, task) in std::mem::take(&mut self.process(at).tasks) {
+                if !self.finish(at, &task, now.since(since)) {
+                    self.process(at).tasks.push((since, task));
                 }
             }
             if self.machine(at).next_deadline().is_some_and(|due| due <= now) {
@@ -213,41 +249,75 @@ impl World {
         is_tick
     }
 
+    pub(super) fn process(&mut self, at: usize) -> &mut Process {
+        self.sidecars[at].process.as_mut().unwrap()
+    }
+
     pub(super) fn machine(&mut self, at: usize) -> &mut Machine {
-        self.sidecars[at].machine.as_mut().unwrap()
+        &mut self.process(at).machine
+    }
+
+    /// The sidecar that is on at `ip`.
+    pub(super) fn at(&self, ip: IpAddr) -> Option<usize> {
+        self.sidecars.iter().position(|one| one.host == ip && one.process.is_some())
+    }
+
+    /// Applies a new record of trust.
+    pub(super) fn follow_record(&mut self, at: usize) {
+        let (removals, now) = (self.sidecars[at].removals.iter().cloned().collect(), self.now);
+        let Some(Process { machine, couriers, outcasts, .. }) = &mut self.sidecars[at].process else {
+            return;
+        };
+        outcasts.follow(removals, machine, &|_| false, now);
+        couriers.spread(machine);
+    }
+
+    /// Lets `at` compare itself with the process at `address`.
+    pub(super) fn compare(&mut self, at: usize, address: SocketAddr) {
+        let now = self.now;
+        let Process { machine, twins, tasks, .. } = self.process(at);
+        tasks.extend(twins.begin_comparison(machine).map(|own| (now, Task::Compare(address, own))));
+    }
+
+    fn digest(&self, at: usize) -> u64 {
+        let members = self.sidecars[at].removals.iter().flat_map(|removal| &removal.members);
+        members.fold(0, |sum, id| sum ^ id)
     }
 
     fn tick(&mut self, at: usize) {
-        let (now, facts, removed) = (self.now, self.facts(at), self.removed.clone());
+        let (now, facts) = (self.now, self.facts(at));
         let sidecar = &self.sidecars[at];
         let called = sidecar.view.addresses.iter().filter(|one| sidecar.called.contains(&one.address.ip()));
         let members: BTreeMap<_, _> =
             called.map(|one| (one.member, Arc::clone(&one.facts.service))).collect();
-        let needs = Some(Needs { members, ..Needs::default() });
-        if std::mem::replace(&mut self.sidecars[at].needs, needs.clone()) != needs {
-            self.machine(at).follow(needs);
+        let next = Some(Needs { members, ..Needs::default() });
+        let Process { machine, joining, twins, couriers, needs, .. } = self.process(at);
+        if std::mem::replace(needs, next.clone()) != next {
+            machine.follow(next);
         }
-        if self.sidecars[at].next_exchange <= now {
-            let server = self.rng.usize(..SERVERS);
-            let peer = self.machine(at).random_peer().filter(|_| at == server || self.rng.bool());
-            let is_done =
-                self.exchange(at, peer.map_or(self.sidecars[server].host, |(_, address)| address.ip()));
-            self.sidecars[at].next_exchange =
-                now.after(Duration::from_millis(if is_done { 10_000 } else { 700 }));
-        }
-        let machine = self.machine(at);
         machine.set_facts(facts, 0);
-        machine.check_members(now);
         machine.expire_addresses(true, now);
-        machine.addresses().release(|holding| removed.contains(&holding.member));
-        self.sidecars[at].disk = self.machine(at).addresses().stored();
+        twins.forget_copies(now);
+        if !twins.is_copy() {
+            couriers.tick(machine, false, || contacts(at), now);
+            joining.reconnect_servers(machine, || contacts(at), now);
+            joining.begin_due(machine, || contacts(at), now);
+            machine.check_members(now);
+        } else if let Some(original) = twins.reminder(now) {
+            self.compare(at, original);
+        }
         self.publish(at);
+        self.sidecars[at].disk = self.machine(at).addresses().stored();
     }
 
     fn publish(&mut self, at: usize) {
         let now = self.now;
-        let mut view = self.machine(at).view(now);
-        self.machine(at).complete_view(&mut view, now);
+        let Process { machine, twins, outcasts, .. } = self.process(at);
+        outcasts.review(machine, &|_| false);
+        let mut view = machine.view(now);
+        outcasts.mark(&mut view, machine, &|_| false, now);
+        twins.mark(&mut view);
+        machine.complete_view(&mut view, now);
         if self.planted == Some(Planted::DropsTheDead) {
             let live: Vec<MemberId> =
                 view.members.iter().filter(|one| one.state.is_live()).map(|one| one.id).collect();
@@ -257,111 +327,49 @@ impl World {
     }
 
     fn flush(&mut self, at: usize) {
-        let (id, from) = (self.sidecars[at].id, self.sidecars[at].host);
+        let (now, mut tasks) = (self.now, Vec::new());
         for output in self.machine(at).take_outputs() {
             match output {
-                Output::Send { to, packet } => {
-                    let arrives = !self.cuts.contains(&(from, to.ip())) && self.rng.u8(..100) > 0;
-                    if let Some(receiver) = self.at(to.ip()).filter(|_| arrives) {
-                        self.sidecars[receiver].inbox.push((id, from, packet));
-                    }
-                }
-                Output::Call(_) | Output::AskServers(_) => self.sidecars[at].waiting.push((self.now, output)),
+                _ if self.process(at).twins.is_copy() => {}
+                Output::Send { to, packet } => self.send(at, to, packet),
+                Output::Call(call) => tasks.push(Task::Call(call)),
+                Output::AskServers(id) => tasks.push(Task::AskServers(id)),
+                Output::Event(Event::DuplicateId(address)) => self.compare(at, address),
                 Output::Event(_) => {}
             }
         }
-    }
-
-    pub(super) fn at(&self, ip: IpAddr) -> Option<usize> {
-        self.sidecars.iter().position(|one| one.host == ip && one.machine.is_some())
-    }
-
-    fn connect(&self, from: usize, to: IpAddr) -> Reached {
-        let link = (self.sidecars[from].host, to);
-        match self.at(to).filter(|_| !self.cuts.contains(&link) && !self.tcp_cuts.contains(&link)) {
-            Some(other) if self.runs(other) => Reached::Sidecar(other),
-            Some(_) => Reached::Stalled,
-            None => Reached::Nobody,
-        }
-    }
-
-    fn servers_of(&self, at: usize) -> impl Iterator<Item = usize> {
-        let answers = move |server: &usize| {
-            matches!(self.connect(at, self.sidecars[*server].host), Reached::Sidecar(_))
-        };
-        (0..SERVERS).filter(move |server| *server != at).filter(answers)
-    }
-
-    /// Returns false if `output` has no result yet, after it has `waited`.
-    fn finish(&mut self, at: usize, output: &Output, waited: Duration) -> bool {
-        let now = self.now;
-        match output {
-            Output::Call(call) => {
-                let Some(result) = self.call(at, call, waited) else { return false };
-                self.machine(at).finish_call(call, result, now);
-            }
-            Output::AskServers(id) => {
-                let servers: Vec<usize> = self.servers_of(at).collect();
-                let word = match servers.iter().find_map(|server| self.machine(*server).vouch_for(*id)) {
-                    Some(info) => Word::Met(Box::new(info)),
-                    None if at < SERVERS || !servers.is_empty() => Word::NotMet,
-                    None if waited < CONNECT_TIMEOUT => return false,
-                    None => Word::Missing,
-                };
-                self.machine(at).take_word(*id, word, now);
-            }
-            Output::Send { .. } | Output::Event(_) => {}
-        }
-        true
-    }
-
-    fn call(&mut self, at: usize, call: &Call, waited: Duration) -> Option<Result<Answer, Failure>> {
-        let to = call.address.ip();
-        let relay = self.servers_of(at).next().filter(|_| call.route == Route::Any && at >= SERVERS);
-        let failure = match (self.connect(at, to), relay.map(|server| self.connect(server, to))) {
-            (Reached::Sidecar(other), _) => return Some(self.hello(at, other, true)),
-            (Reached::Nobody, Some(Reached::Sidecar(other))) => return Some(self.hello(at, other, false)),
-            (Reached::Nobody, _) if waited >= CONNECT_TIMEOUT || self.rng.bool() => Failure::Unreachable,
-            _ if waited >= call.limit.min(CONNECT_TIMEOUT) => Failure::Other,
-            _ => return None,
-        };
-        Some(Err(failure("no answer".to_owned())))
-    }
-
-    fn describe(&mut self, at: usize, is_direct: bool) -> Answer {
-        let info = self.machine(at).own_info();
-        let Sidecar { host, certified, named, .. } = &self.sidecars[at];
-        let service = if self.planted == Some(Planted::TrustsTheName) { named } else { certified };
-        Answer { info, service: Some(Arc::clone(service)), peer: is_direct.then_some(*host) }
-    }
-
-    fn hello(&mut self, at: usize, other: usize, is_direct: bool) -> Result<Answer, Failure> {
-        let (caller, now) = (self.describe(at, is_direct), self.now);
-        if self.machine(other).displaced_by(&caller.info).is_none() {
-            let admitted = self.machine(other).admit(caller, None, |_| false, now);
-            admitted.map_err(|refusal| Failure::Other(format!("{refusal:?}")))?;
-        }
-        Ok(self.describe(other, is_direct))
-    }
-
-    /// Exchanges the state with the sidecar at `to`, unless that knows a living member whose place this one would take.
-    fn exchange(&mut self, at: usize, to: IpAddr) -> bool {
-        let Reached::Sidecar(other) = self.connect(at, to) else { return false };
-        let (caller, now) = (self.describe(at, true), self.now);
-        if let Some((id, address)) = self.machine(other).displaced_by(&caller.info) {
-            match self.connect(other, address.ip()) {
-                Reached::Sidecar(holder) if holder != at && self.sidecars[holder].id == id => return false,
-                Reached::Stalled => return false,
-                Reached::Sidecar(_) | Reached::Nobody => self.machine(other).give_up_on(id),
+        let Process { machine, joining, couriers, .. } = self.process(at);
+        for step in joining.take_steps() {
+            match step {
+                Step::Exchange(address, route, offer) => tasks.push(Task::State(address, route, offer)),
+                Step::AskLost => couriers.ask_lost(machine, &contacts(at)),
+                Step::Resolve(_) | Step::Joined { .. } | Step::NotJoined(..) | Step::Missed(_) => {}
             }
         }
-        let id = caller.info.seen.id;
-        if other == at || self.machine(other).admit(caller, None, |_| false, now).is_err() {
-            return false;
+        for errand in couriers.take_errands() {
+            match errand {
+                Errand::Exchange(address) => tasks.push(Task::Record(address)),
+                Errand::Digest(to) => self.send(at, to, packet::with_trust_digest(self.digest(at))),
+            }
         }
-        let (own, theirs) = (self.machine(at).local_state(), self.machine(other).local_state());
-        self.machine(other).merge(own, id, now);
-        let answer = self.describe(other, true);
-        self.machine(at).take_answer(answer, Some(theirs), now).is_ok()
+        self.process(at).tasks.extend(tasks.into_iter().map(|task| (now, task)));
     }
+
+    fn send(&mut self, at: usize, to: SocketAddr, packet: Vec<u8>) {
+        let (id, from) = (self.sidecars[at].id, self.sidecars[at].host);
+        let arrives = !self.cuts.contains(&(from, to.ip())) && self.rng.u8(..100) > 0;
+        if let Some(receiver) = self.at(to.ip()).filter(|_| arrives) {
+            self.process(receiver).inbox.push((id, from, packet));
+        }
+    }
+}
+
+/// Servers never move.
+fn gossip_addresses(servers: impl Iterator<Item = usize>) -> Vec<SocketAddr> {
+    servers.map(|server| SocketAddr::new(host(server + 1), 7946)).collect()
+}
+
+fn contacts(at: usize) -> Contacts {
+    let recorded_servers = gossip_addresses((0..SERVERS).filter(|server| *server != at));
+    Contacts { recorded_servers, ..Contacts::default() }
 }

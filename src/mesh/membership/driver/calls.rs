@@ -7,26 +7,31 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     Driver,
-    peer_sync::{PeerResponse, TaskResult, call_member},
+    response::{PeerResponse, call_member},
+    tasks::TaskResult,
 };
 use crate::{
     MemberId,
-    connection::{CallError, SyncRequest},
+    connection::{CallError, MemberConnector, SyncRequest},
     core::machine::{Answer, Call, Failure, Purpose, Route, Word},
 };
 use outrigger_identity::TlsRefusal;
-use outrigger_rt::clock;
+use outrigger_rt::{clock, random};
 use outrigger_telemetry::metrics::{GossipDrop, GossipKind, GossipSide};
 use outrigger_types::Backoff;
 
 impl Driver {
-    pub(super) fn start_call(&mut self, call: Call) {
-        let connector = match call.route {
+    pub(super) fn connector_for(&self, route: Route) -> MemberConnector {
+        match route {
             Route::Direct => self.connector.clone(),
             Route::Any => self.far_connector.clone(),
-        };
+        }
+    }
+
+    pub(super) fn start_call(&mut self, call: Call) {
+        let connector = self.connector_for(call.route);
         let (request, keyring) = (SyncRequest::Hello(self.machine.own_info()), self.keyring.clone());
-        let mut rng = self.peer_sync.rng.fork();
+        let mut rng = random::seeded(call.member.0 ^ self.machine.own_record().id.0);
         let calling = async move {
             let mut failures = 0;
             loop {
@@ -38,7 +43,7 @@ impl Driver {
                 failures += 1;
             }
         };
-        self.peer_sync.tasks.spawn(async move {
+        self.tasks.spawn(async move {
             let outcome = timeout(call.limit, calling).await.unwrap_or(Err(CallError::TimedOut(call.limit)));
             TaskResult::Called(call, Box::new(outcome))
         });
@@ -50,7 +55,7 @@ impl Driver {
             Ok(response) => self.answer_in(response).map_err(Failure::Other),
             Err(error) => {
                 if call.purpose == Purpose::Proof && matches!(error, CallError::Tls(TlsRefusal::Revoked, _)) {
-                    self.revoked.insert(call.member);
+                    self.outcasts.note_revoked(call.member);
                 }
                 self.learn_from_refusal(&error);
                 let is_unreachable = matches!(error, CallError::Unreachable(_));
@@ -85,10 +90,10 @@ impl Driver {
     /// Asks all servers of the record of trust where they have met `id`.
     pub(super) fn ask_servers(&mut self, id: MemberId) {
         let (servers, connector, keyring) =
-            (self.recorded_servers(), self.connector.clone(), self.keyring.clone());
+            (self.contacts().recorded_servers, self.connector.clone(), self.keyring.clone());
         // A server knows itself what a server knows.
         let is_known = servers.is_empty() || self.machine.own_record().facts.is_server();
-        self.peer_sync.tasks.spawn(async move {
+        self.tasks.spawn(async move {
             let request = SyncRequest::Vouch(id);
             let ask = |server| call_member(&connector, server, &request, None, &keyring, VOUCH_TIMEOUT);
             let mut answers: FuturesUnordered<_> = servers.into_iter().map(ask).collect();
@@ -114,7 +119,8 @@ impl Driver {
     fn answer_in(&mut self, response: PeerResponse) -> Result<Answer, String> {
         let PeerResponse { info, address, service, certificate, bytes, .. } = response;
         self.refuse_removed(certificate.as_ref().map(Arc::as_ref))?;
-        (self.twins.own.was_admitted, self.is_refused_as_revoked) = (true, false);
+        self.twins.note_admitted();
+        self.outcasts.is_refused = false;
         self.journal.metrics.record_message(GossipKind::PushPull, GossipSide::Sent, bytes.0);
         self.journal.metrics.record_message(GossipKind::PushPull, GossipSide::Received, bytes.1);
         Ok(Answer { info, service, peer: address.map(|address| address.ip()) })

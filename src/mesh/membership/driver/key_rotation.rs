@@ -9,7 +9,8 @@ use tokio::sync::oneshot;
 
 use super::{
     Driver,
-    peer_sync::{OrderOutcome, PeerResponse, TaskResult, call_member},
+    response::{PeerResponse, call_member},
+    tasks::{OrderOutcome, TaskResult},
 };
 use crate::{
     GossipKey, GossipKeyId, GossipKeyUsage, KeyringCommand, KeyringError, KeyringOrder, KeyringReport,
@@ -50,7 +51,7 @@ impl Driver {
             return;
         }
         let (others, connector) = (self.live_others(), self.connector.clone());
-        self.peer_sync.tasks.spawn(async move {
+        self.tasks.spawn(async move {
             let (order, connector, old_keyring) = (&order, &connector, &old_keyring);
             let call = |member: Arc<Member>| async move {
                 let result = send_order(connector, (member.id, member.address), order, old_keyring).await;
@@ -77,7 +78,7 @@ impl Driver {
                     }
                     report.done.push(node);
                 }
-                Err(CallError::Tls(TlsRefusal::Revoked, _)) => _ = self.revoked.insert(member.id),
+                Err(CallError::Tls(TlsRefusal::Revoked, _)) => self.outcasts.note_revoked(member.id),
                 Err(error) => {
                     self.learn_from_refusal(&error);
                     report.failed.push((node, error.to_string()));

@@ -7,7 +7,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{Driver, peer_sync::TaskResult};
+use super::{Driver, tasks::TaskResult};
 use crate::{
     Notice, Receipt, ReceivedNotice,
     connection::{MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest},
@@ -33,7 +33,7 @@ impl Notices {
 
 impl Driver {
     pub(super) fn send_notice(&mut self, (id, notice, mut reply): NoticeRequest) {
-        let known = self.machine.roster.believed_status(id).filter(|_| !self.twins.own.is_copy);
+        let known = self.machine.roster.believed_status(id).filter(|_| !self.twins.is_copy());
         let Some(address) = known.map(|status| status.address) else { return };
         let (connector, keyring, info) =
             (self.far_connector.clone(), self.keyring.clone(), self.machine.own_info());
@@ -44,7 +44,7 @@ impl Driver {
                 Ok(_) | Err(_) => None,
             }
         };
-        self.peer_sync.tasks.spawn(async move {
+        self.tasks.spawn(async move {
             let called = tokio::select! {
                 () = reply.closed() => None,
                 called = timeout(SESSION_TIMEOUT, call) => called.ok().flatten(),

@@ -64,7 +64,7 @@ impl Driver {
             return;
         }
         self.addresses.next_check = now.after(CHECK_INTERVAL);
-        let own = self.twins.own.address;
+        let own = self.machine.address();
         let mut gone = self.find_gone_addresses(now);
         let is_in_doubt = gone.contains(&own.ip())
             || self.machine.hears_nobody(now)
@@ -81,23 +81,19 @@ impl Driver {
     }
 
     fn move_to(&mut self, address: SocketAddr, now: Mono) {
-        let before = std::mem::replace(&mut self.twins.own.address, address);
+        let before = self.machine.address();
         tracing::info!(%before, %address, "address of this machine changed");
         self.machine.move_to(address, now);
-        self.peer_sync.rejoin_from(address);
-        if self.machine.num_peers() == 0 {
-            // As after a start, it then calls the members that it remembers: those that are off know only the old address.
-            self.peer_sync.has_synced = false;
-        }
-        // A machine that was cloned while it ran also gets a new address. The original is then still at the old one.
-        self.twins.own.start.0 = self.machine.generation();
+        self.joining.rejoin(&self.machine);
+        self.twins.note_move(&self.machine);
+        // If this machine was cloned while it ran, the original is still there.
         self.compare_with(before);
         self.dirty = true;
     }
 
     /// Returns the addresses in use that this machine has had, and has no longer. One behind NAT has never had them.
     fn find_gone_addresses(&mut self, now: Mono) -> Vec<IpAddr> {
-        let gossip = self.twins.own.address;
+        let gossip = self.machine.address();
         let facts = &self.machine.own_record().facts;
         let used =
             [Some(gossip), Some(self.addresses.bound), facts.endpoint, facts.store.map(|role| role.address)];

@@ -43,8 +43,9 @@ impl Driver {
         if step == RemovalStep::Retire {
             ban_removed(&self.connector, self.operator);
         }
-        for id in removal.machine.members.iter().filter(|id| **id != self.twins.own.id) {
-            self.removed.insert(*id);
+        let own = self.machine.own_record().id;
+        for id in removal.machine.members.iter().filter(|id| **id != own) {
+            self.outcasts.note_ordered(*id);
             self.machine.roster.mark_left(*id);
             // Earlier, the machine could still read this, and would refute it.
             if step == RemovalStep::Retire {
@@ -71,7 +72,7 @@ impl Driver {
     pub(super) fn take_missed_order(&mut self, error: &CallError) {
         let CallError::KeyReplaced(order) = error else { return };
         match self.apply_removal(order, RemovalStep::Retire, "a member that was asked") {
-            Ok(()) => self.peer_sync.exchange_soon(),
+            Ok(()) => self.joining.exchange_soon(),
             Err(error) => tracing::warn!(%error, "cannot take the gossip key that has replaced this node's"),
         }
     }

@@ -1,8 +1,8 @@
 //! Handles requests of other members: who this node is, what it knows, and changes of the keyring. Rejects members with
-//! an invalid identity, a release that is too old, or a name that is taken. `peer_sync.rs` has this node's own requests.
+//! an invalid identity, a release that is too old, or a name that is taken. `exchanges.rs` has this node's own requests.
 
 use std::{
-    net::{IpAddr, SocketAddr},
+    net::IpAddr,
     sync::{Arc, PoisonError},
 };
 
@@ -14,14 +14,13 @@ use tokio::{
 use super::Driver;
 use crate::{
     KeyringError, MemberId,
-    connection::{
-        CallError, MAX_REQUESTS, MemberConnector, MemberInfo, SESSION_TIMEOUT, SyncReply, SyncRequest,
-    },
+    connection::{CallError, MAX_REQUESTS, MemberConnector, SESSION_TIMEOUT, SyncReply, SyncRequest},
     core::{
         encryption::{DropReason, Keyring},
         machine::{Answer, Refusal},
         names::Certified,
         packet::MAX_MEMBERS,
+        twins::{Gate, Twins},
     },
     queries::Handover,
 };
@@ -55,23 +54,12 @@ impl Driver {
     /// Responds to a request: at once, when its sender is known to displace nobody, or to a notice when it is applied.
     pub(super) fn respond(&mut self, inbound: InboundRequest) {
         self.dirty |= self.unreached.take().is_some();
-        let is_plausible =
-            |info: &&MemberInfo| self.machine.verify_identity(info, inbound.service.as_deref()).is_ok();
-        let displaced = inbound
-            .request
-            .description()
-            .filter(is_plausible)
-            .and_then(|info| self.machine.displaced_by(info));
-        let response = match (&inbound.request, displaced) {
-            (SyncRequest::Twin(_), _) => return self.handle(inbound),
-            _ if self.twins.own.is_copy => SyncReply::Refused("it is a copy of another member".to_owned()),
-            (_, None) => return self.handle(inbound),
-            // A challenge is such a request, so two members that wait for each other would never finish.
-            (SyncRequest::Hello(_), Some(_)) => SyncReply::Hello(self.machine.own_info()),
-            (_, Some(holder)) => return self.challenge(inbound, holder),
-        };
-        // The client may have disconnected.
-        drop(inbound.reply.send(response));
+        match self.twins.gate(&self.machine, &inbound.request, inbound.service.as_deref()) {
+            Gate::Open => self.handle(inbound),
+            // The client may have disconnected.
+            Gate::Shut(reply) => drop(inbound.reply.send(*reply)),
+            Gate::Ask(id, address) => self.challenge(inbound, (id, address)),
+        }
     }
 
     /// Responds to a request whose sender may be admitted.
@@ -130,7 +118,7 @@ impl Driver {
                     return Ok(SyncReply::Refused("too many members".to_owned()));
                 }
                 self.machine.merge(remote, id, clock::now());
-                self.peer_sync.has_synced = true;
+                self.joining.note_synced();
                 self.dirty = true;
                 return Ok(SyncReply::Everything(self.machine.own_info(), local));
             }
@@ -151,11 +139,7 @@ impl Driver {
                 self.apply_removal(&removal, step, &sender()).map_err(refused)?;
             }
             SyncRequest::Twin(other) => {
-                // The file of a copy may still advertise the address of the original.
-                let is_copied = other.address == self.twins.own.address;
-                let address =
-                    if is_copied { SocketAddr::new(ip, other.address.port()) } else { other.address };
-                let own = self.meet((other, proved, address));
+                let own = self.meet((other, proved, Twins::locate(&self.machine, &other, ip)));
                 return Ok(
                     own.map_or_else(|| SyncReply::Refused("it is no copy".to_owned()), SyncReply::Twin)
                 );
@@ -170,7 +154,8 @@ impl Driver {
         certificate: Option<&CertificateInfo>,
     ) -> Result<(), Box<SyncReply>> {
         let (node, at) = (Arc::clone(&caller.info.record.facts.node), caller.info.seen.address);
-        let (certified, is_revoked) = (certificate.and_then(Certified::of), |id| self.revoked.contains(&id));
+        let (certified, is_revoked) =
+            (certificate.and_then(Certified::of), |id| self.outcasts.is_revoked(id));
         let admitted = self.machine.admit(caller, certified.as_ref(), is_revoked, clock::now());
         self.dirty |= admitted.is_ok();
         admitted.map_err(|refusal| {
@@ -211,12 +196,9 @@ impl Driver {
         let is_own = |own: &CertificateInfo| {
             own.serial == certificate.serial || (own.machine.is_some() && own.machine == certificate.machine)
         };
-        if self.connector.mesh.as_ref().is_some_and(|mesh| is_own(&mesh.material().leaf.info)) {
-            self.same_certificate.insert(member);
-        }
+        let is_own = self.connector.mesh.as_ref().is_some_and(|mesh| is_own(&mesh.material().leaf.info));
+        self.outcasts.note_certified(member, is_own);
         self.machine.roster.certify(member, certificate.id.service(), Certified::of(&certificate));
-        self.removed.remove(&member);
-        self.revoked.remove(&member);
         let mut certificates = self.certificates.lock().unwrap_or_else(PoisonError::into_inner);
         if certificates.len() > MAX_MEMBERS {
             certificates.retain(|id, _| self.machine.state(*id).is_some());

@@ -1,7 +1,6 @@
 //! Opens the sockets and the data directory of a member, and starts its driver.
 
 use std::{
-    collections::BTreeSet,
     net::{IpAddr, SocketAddr},
     sync::Arc,
 };
@@ -16,23 +15,24 @@ use super::{
     Driver, QueryLink, TICK, key_ids,
     notices::Notices,
     own_address::AddressWatch,
-    peer_sync::PeerSync,
     release_0_4,
     trust_sync::{TrustSync, gossip_keys, is_retired},
-    twins::Twins,
     unix_micros,
 };
 use crate::{
     DataDirError, Facts, GossipKeyId, GossipKeyUsage, Handle, KeyringRequest, MemberId, MembershipView,
-    Notifier, Params, ReceivedNotice,
+    Notifier, Params, ReceivedNotice, Seed,
     connection::{Detours, MemberConnector, SessionLimiter},
     core::{
         addresses::Addresses,
+        couriers::Couriers,
         encryption::{Keyring, Opener, Sealer},
+        joining::Joining,
         machine::{Machine, Setup},
-        message::Twin,
+        outcasts::Outcasts,
         removal::Removals,
         tuning::Tuning,
+        twins::Twins,
     },
     data_dir::{DataDir, NodeGeneration},
     event_log::EventLog,
@@ -247,24 +247,24 @@ impl Membership {
     /// Runs until the process stops, then leaves the mesh. Publishes the facts in `local_facts`, except for the key IDs.
     pub async fn run(self, local_facts: watch::Receiver<Facts>, drain: DrainWatch) {
         let now = clock::now();
-        let rng = random::seeded(self.node.id.0);
-        let tuning = Tuning::for_profile(self.params.profile);
+        let mut rng = random::seeded(self.node.id.0);
         let facts = Facts { keys: key_ids(&self.keyring), ..local_facts.borrow().clone() };
         let setup = Setup {
             id: self.node.id,
             generation: self.node.generation,
             address: self.address,
-            tuning: tuning.clone(),
+            tuning: Tuning::for_profile(self.params.profile),
             facts,
             published_at: unix_micros(clock::wall()),
             needs_proof: self.connector.mesh.is_some(),
-            rng,
+            rng: rng.fork(),
         };
         let (requests_tx, requests) = mpsc::channel(QUEUE_CAPACITY);
         let mut machine = Machine::new(setup, now);
         *machine.addresses() = Addresses::restore(self.view.borrow().addresses.clone());
-        let patience = tuning.ask_timeout();
-        let peer_sync = PeerSync::new(self.lookup, &self.params, self.address, tuning);
+        let patience = machine.tuning().ask_timeout();
+        let couriers =
+            Couriers::new(self.params.join.iter().filter_map(Seed::address).collect(), rng.fork(), now);
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         tracing::info!(
@@ -274,18 +274,13 @@ impl Membership {
             seeds = self.params.join.len(),
             "gossip started"
         );
-        let NodeGeneration { id, generation } = self.node;
-        let start = (generation, self.salt);
-        let twin = Twin { id, generation, address: self.address, start, is_copy: false, was_admitted: false };
         let mut driver = Driver {
-            twins: Twins::new(twin),
+            joining: Joining::new(self.params.join, &machine, rng, now),
+            twins: Twins::new(&machine, self.salt),
+            outcasts: Outcasts::default(),
             operator: self.operator,
-            trust_sync: TrustSync::new(self.connector.trust.as_ref()),
+            trust_sync: TrustSync::new(self.connector.trust.as_ref(), couriers),
             certificates: self.handle.certificates,
-            removed: BTreeSet::new(),
-            revoked: BTreeSet::new(),
-            same_certificate: BTreeSet::new(),
-            is_refused_as_revoked: false,
             may_miss_several: false,
             machine,
             sealer: Sealer::new(&self.params.cluster, self.node.id, self.node.generation, self.salt),
@@ -301,7 +296,8 @@ impl Membership {
             connector: self.connector,
             far_connector: self.far_connector,
             needs: self.handle.needs,
-            peer_sync,
+            lookup: self.lookup,
+            tasks: JoinSet::new(),
             requested: self.handle.requested,
             are_checks_awaited: false,
             sessions: JoinSet::new(),

@@ -91,11 +91,6 @@ impl Machine {
         Ok(())
     }
 
-    /// Notes that `id` has not answered at its address, so that a newcomer may take its place.
-    pub fn give_up_on(&mut self, id: MemberId) {
-        self.roster.mark_silent(id);
-    }
-
     /// What this node tells a member that asks where it has met `id`.
     pub fn vouch_for(&self, id: MemberId) -> Option<MemberInfo> {
         if id == self.own_record.id {

@@ -23,6 +23,11 @@ impl Machine {
         now.since(self.heard_at) > self.hooks.tuning.probe_period * SILENT_PROBES * self.slowdown()
     }
 
+    /// Whether it knows no live member, or hears none.
+    pub fn is_alone(&self, now: Mono) -> bool {
+        self.num_peers() == 0 || self.hears_nobody(now)
+    }
+
     /// Like [`Self::hears_nobody`], but allows for the members on one side of a partition. Their failed probes lower their health,
     /// so they seldom probe each other.
     pub(super) fn has_lost_all(&self, now: Mono) -> bool {

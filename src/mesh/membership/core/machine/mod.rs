@@ -207,6 +207,16 @@ impl Machine {
         &self.own_record
     }
 
+    /// The gossip address of this node.
+    pub fn address(&self) -> SocketAddr {
+        self.swim.identity().address
+    }
+
+    /// The timing of the protocol.
+    pub fn tuning(&self) -> &Tuning {
+        &self.hooks.tuning
+    }
+
     /// The current generation of this node.
     pub fn generation(&self) -> u64 {
         self.swim.identity().generation
