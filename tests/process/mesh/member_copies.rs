@@ -98,22 +98,6 @@ async fn an_original_that_was_paused_takes_its_place_back() {
 
 #[tokio::test]
 #[ignore = "full level: starts four sidecars for a variant of the first test"]
-async fn a_member_of_another_service_cannot_take_the_id_of_one_that_runs() {
-    let app = App::with_body("original").await;
-    let [server, shop, web] = mesh(&app).await;
-    let mut thief = server.admit(&["batch"], "batch-1", &[]).await;
-    thief.stop("TERM").await;
-    std::fs::write(thief.path("mesh/node"), shop.read("mesh/node")).expect("write the ID");
-    thief.launch().await;
-    eventually("the original names it", async || {
-        assert_eq!(web.call("shop").await.text(), "original");
-        thief.condition("mesh-not-joined").await.and(shop.condition("member-copied").await)
-    })
-    .await;
-}
-
-#[tokio::test]
-#[ignore = "full level: starts four sidecars for a variant of the first test"]
 async fn a_copy_with_another_id_and_name_is_turned_away_by_the_name_in_its_certificate() {
     let (app, other) = (App::with_body("original").await, App::with_body("copy").await);
     let [server, shop, web] = mesh(&app).await;

@@ -176,7 +176,7 @@ impl World {
         };
         let (mut machine, sidecar) = (Machine::new(setup, self.now), &mut self.sidecars[at]);
         if self.planted != Some(Planted::ForgetsAtRestart) {
-            *machine.addresses() = Addresses::restore(sidecar.disk.clone());
+            *machine.addresses() = Addresses::restore(sidecar.disk.clone(), self.now);
         }
         let seeds = gossip_addresses(0..SERVERS);
         sidecar.stalled_until = Mono::ZERO;

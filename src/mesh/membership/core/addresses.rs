@@ -143,9 +143,12 @@ pub struct Addresses {
 type Key = (MemberId, IpAddr);
 
 impl Addresses {
-    /// Continues with the result of [`Self::stored`].
-    pub fn restore(stored: Vec<Arc<Holding>>) -> Self {
-        let with_key = |holding: Arc<Holding>| ((holding.member, holding.address.ip()), holding);
+    /// Continues with the result of [`Self::stored`]. Its members count as away since `now`.
+    pub fn restore(stored: Vec<Arc<Holding>>, now: Mono) -> Self {
+        let with_key = |mut holding: Arc<Holding>| {
+            Arc::make_mut(&mut holding).whereabouts = Whereabouts::Away(Reverse(now));
+            ((holding.member, holding.address.ip()), holding)
+        };
         Self { holdings: stored.into_iter().take(MAX_HOLDINGS).map(with_key).collect(), revision: 0 }
     }
 

@@ -261,7 +261,7 @@ impl Membership {
         };
         let (requests_tx, requests) = mpsc::channel(QUEUE_CAPACITY);
         let mut machine = Machine::new(setup, now);
-        *machine.addresses() = Addresses::restore(self.view.borrow().addresses.clone());
+        *machine.addresses() = Addresses::restore(self.view.borrow().addresses.clone(), now);
         let patience = machine.tuning().ask_timeout();
         let couriers =
             Couriers::new(self.params.join.iter().filter_map(Seed::address).collect(), rng.fork(), now);
