@@ -175,7 +175,7 @@ async fn a_client_that_waits_for_a_greeting_where_only_requests_are_allowed_does
     let (app, database) = (App::with_body("app").await, echoing_program().await);
     let config = rules(&json!([
         { "source": "web", "action": "allow" },
-        { "source": "web", "action": "deny", "permissions": [{ "path_prefix": "/admin" }] },
+        { "source": "web", "action": "deny", "ports": [database.address.port()], "permissions": [{ "path_prefix": "/admin" }] },
     ]));
     let callee =
         Callee::start(ip, &app, with(config, json!({ "listeners": { "header_timeout": SHORT_TIMEOUT } })))
@@ -183,4 +183,21 @@ async fn a_client_that_waits_for_a_greeting_where_only_requests_are_allowed_does
     callee.client("web", &database).await.closed().await;
     super::tcp::tcp_log_entry(&callee.sidecar, "denied").await;
     assert_eq!(database.accepted(), 0);
+}
+
+#[tokio::test]
+async fn a_deny_rule_for_a_path_keeps_other_ports_closed_as_in_earlier_releases() {
+    let Some(ip) = own_network() else { return };
+    let (app, metrics) = (App::with_body("app").await, program().await);
+    let config = rules(&json!([
+        { "source": "*", "action": "allow" },
+        { "source": "web", "action": "deny", "permissions": [{ "path_prefix": "/admin" }] },
+    ]));
+    let callee = Callee::start(ip, &app, config).await;
+    assert_eq!(status_at(&callee, "web", &metrics, "/metrics").await, 0);
+    assert_eq!(status_at(&callee, "prometheus", &metrics, "/metrics").await, 200);
+    assert_eq!(
+        [callee.status_of("web", "/", "").await, callee.status_of("web", "/admin", "").await],
+        [200, 403]
+    );
 }

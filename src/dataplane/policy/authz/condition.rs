@@ -26,6 +26,8 @@ pub(super) struct CompiledRule {
     claims: Vec<ClaimMatch>,
     /// Empty for all.
     ports: Box<[u16]>,
+    /// See [`Self::for_programs`].
+    is_only_for_programs: bool,
     excepted: ExceptedRequests,
 }
 
@@ -98,13 +100,27 @@ impl CompiledRule {
         let permissions = rule.scope.permissions().map(compile);
         let excepted = ExceptedRequests::new(&rule.except.permissions, rule.action.opposite());
         let (claims, ports) = (rule.claims.clone(), rule.ports.as_slice().into());
-        Self { index, action: rule.action, permissions, claims, ports, excepted }
+        Self { index, action: rule.action, permissions, claims, ports, is_only_for_programs: false, excepted }
+    }
+
+    /// What `rule` means at the ports of other programs, if it is a deny rule with conditions but without ports and exceptions. It
+    /// was written for the application, and has always closed them (ADR 0093).
+    pub(super) fn for_programs(index: usize, rule: &RuleParams) -> Option<Self> {
+        let has_conditions = rule.scope.permissions().is_some() || !rule.claims.is_empty();
+        (rule.action == Action::Deny && has_conditions && rule.ports.is_empty() && rule.except.is_empty())
+            .then(|| Self {
+                permissions: None,
+                claims: Vec::new(),
+                is_only_for_programs: true,
+                ..Self::new(index, rule)
+            })
     }
 
     /// Whether the rule counts at `port`.
     #[inline]
     pub(super) fn applies_at(&self, port: Port) -> bool {
         match port {
+            _ if self.is_only_for_programs => matches!(port, Port::Program(_)),
             Port::Program(_) if self.action == Action::Allow && !self.claims.is_empty() => false,
             Port::Program(_) if self.ports.is_empty() => {
                 self.action == Action::Deny || self.is_unconditional()

@@ -50,7 +50,10 @@ impl Policy {
         };
         let table = |action| {
             let of_action = rules.iter().enumerate().filter(|(_, rule)| rule.action == action);
-            let conditions = of_action.map(|(index, rule)| (&rule.source, CompiledRule::new(index, rule)));
+            let conditions = of_action.flat_map(|(index, rule)| {
+                let forms = [Some(CompiledRule::new(index, rule)), CompiledRule::for_programs(index, rule)];
+                forms.into_iter().flatten().map(|form| (&rule.source, form))
+            });
             let mut table = BySource::new(conditions, trust_domain);
             let BySource { exact, services, prefix, namespaces, any, anonymous, .. } = &mut table;
             let named = [exact, services, prefix].into_iter().flat_map(|lists| lists.values_mut());
