@@ -18,6 +18,7 @@ use outrigger_types::decode_text;
 #[derive(Clone, PartialEq, Eq)]
 pub struct MachineKey {
     seed: [u8; 32],
+    id: MachineId,
 }
 
 /// Why the key of a machine cannot be read.
@@ -40,12 +41,12 @@ impl MachineKey {
     /// # Errors
     /// The operating system provides no random numbers.
     pub fn random() -> Result<Self, RandomError> {
-        Ok(Self { seed: random_bytes()? })
+        Ok(Self::of(random_bytes()?))
     }
 
     /// The key that belongs to a random `secret`, so that a repeated attempt to join is the same machine.
     pub fn from_secret(secret: &str) -> Self {
-        Self { seed: sha256(format!("outrigger machine key {secret}").as_bytes()) }
+        Self::of(sha256(format!("outrigger machine key {secret}").as_bytes()))
     }
 
     /// Reads the key in `directory`; `None` if there is none. Blocks.
@@ -60,7 +61,7 @@ impl MachineKey {
         let content = bounded_file::read(&path, Readers::AnybodyWithWarning)?;
         let seed = decode_text(&content).ok().and_then(|text| from_hex(text.trim()));
         let seed = seed.ok_or_else(|| MachineKeyError::Damaged(path.display().to_string()))?;
-        Ok(Some(Self { seed }))
+        Ok(Some(Self::of(seed)))
     }
 
     /// Replaces the key in `directory`. Blocks.
@@ -74,12 +75,12 @@ impl MachineKey {
 
     /// The ID of its machine.
     pub fn id(&self) -> MachineId {
-        id_of(self.pair().public_key().as_ref())
+        self.id
     }
 
     /// Signs a certificate signing request. Whoever replays the result gets a certificate for a key that they lack.
     pub fn prove(&self, request: &str) -> String {
-        let pair = self.pair();
+        let pair = pair_of(&self.seed);
         let signature = pair.sign(&signed_bytes(request));
         format!("{}.{}", HEXLOWER.encode(pair.public_key().as_ref()), HEXLOWER.encode(signature.as_ref()))
     }
@@ -93,10 +94,14 @@ impl MachineKey {
         Some(id_of(&key))
     }
 
-    #[expect(clippy::expect_used, reason = "only the length of a seed can be wrong")]
-    fn pair(&self) -> Ed25519KeyPair {
-        Ed25519KeyPair::from_seed_unchecked(&self.seed).expect("any 32 bytes are a seed (RFC 8032 §5.1.5)")
+    fn of(seed: [u8; 32]) -> Self {
+        Self { seed, id: id_of(pair_of(&seed).public_key().as_ref()) }
     }
+}
+
+#[expect(clippy::expect_used, reason = "only the length of a seed can be wrong")]
+fn pair_of(seed: &[u8; 32]) -> Ed25519KeyPair {
+    Ed25519KeyPair::from_seed_unchecked(seed).expect("any 32 bytes are a seed (RFC 8032 §5.1.5)")
 }
 
 impl fmt::Debug for MachineKey {

@@ -73,7 +73,7 @@ const TICK: Duration = Duration::from_millis(250);
 /// some members, up to the second value.
 const REFRESH_TICKS: [u32; 2] = [4, 16];
 const MEMBERS_PER_REFRESH_TICK: usize = 16;
-/// The addresses of members are stored at each tick, and one tick less often for this many members, because the file grows with them.
+/// Members and their addresses are stored at each tick, and one tick less often for this many members, because the work grows with them.
 const MEMBERS_PER_STORE_TICK: usize = 32;
 /// Number of ticks after which a member that announces another name is asked for its certificate, which may have that name by now.
 const NAME_CHECK_TICKS: u32 = 80;
@@ -453,8 +453,8 @@ impl Driver {
             }
         }
         self.follow_address();
-        self.remember_members();
         if self.ticks.is_multiple_of(1 + (self.machine.num_peers() / MEMBERS_PER_STORE_TICK) as u32) {
+            self.remember_members();
             self.store_addresses();
         }
         self.tend_record();

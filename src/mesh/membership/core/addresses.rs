@@ -85,8 +85,8 @@ pub struct Holding {
 impl Holding {
     /// Whether all ports at this address need mutual TLS. Earlier releases also say so without an inbound listener.
     pub fn is_strict(&self) -> bool {
-        let is_earlier = ["0.4.", "0.5."].iter().any(|release| self.facts.version.starts_with(release));
-        self.facts.is_strict() && (self.endpoint.is_some() || !is_earlier)
+        let is_earlier = || ["0.4.", "0.5."].iter().any(|release| self.facts.version.starts_with(release));
+        self.facts.is_strict() && (self.endpoint.is_some() || !is_earlier())
     }
 
     /// Whether it also counts while its member takes no requests.
@@ -197,10 +197,11 @@ impl Addresses {
             );
         }
         // It may replace a machine that has gone.
-        let mut needs_word = is_new
-            && self
-                .all()
-                .any(|one| one.member != id && one.is_kept() && names(&one.facts) == names(&seen.facts));
+        let is_namesake = |one: &Arc<Holding>| {
+            one.facts.node == seen.facts.node && one.facts.service == seen.facts.service && one.member != id
+        };
+        let mut needs_word =
+            is_new && seen.facts.is_strict() && self.all().any(|one| is_namesake(one) && one.is_kept());
         for before in self.of(id).cloned().collect::<Vec<_>>() {
             let (ip, mut next) = (before.address.ip(), Holding::clone(&before));
             let is_same_service = before.facts.service == seen.facts.service;
@@ -302,6 +303,9 @@ impl Addresses {
         lasting_for: Option<Duration>,
         now: Mono,
     ) {
+        if self.all().all(|one| one.whereabouts == Whereabouts::Here && is_known(one.member)) {
+            return;
+        }
         let is_present =
             |one: &&Arc<Holding>| (one.hold, one.whereabouts) == (Hold::Proved, Whereabouts::Here);
         let present = self.all().filter(is_present).filter(|one| one.is_strict());

@@ -132,6 +132,24 @@ pub fn with_swim(swim: &[u8]) -> Vec<u8> {
 
 /// Number of known variants of [`Item`]. Later releases send new variants after these.
 const ITEM_KINDS: u8 = 5;
+const FACT_KIND: u8 = 0;
+
+/// Recognises an encoded [`Item::Fact`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Fingerprint {
+    length: usize,
+    hash: u64,
+}
+
+impl Fingerprint {
+    pub(super) fn of(record: &FactRecord) -> Self {
+        Self::of_bytes(&postcard::to_allocvec(&(FACT_KIND, record)).unwrap_or_default())
+    }
+
+    fn of_bytes(item: &[u8]) -> Self {
+        Self { length: item.len(), hash: xxhash_rust::xxh64::xxh64(item, 0) }
+    }
+}
 
 /// Splits a packet into the SWIM message and its items. Stops at the first item of an unknown variant, which a later
 /// release has added.
@@ -139,11 +157,28 @@ const ITEM_KINDS: u8 = 5;
 /// # Errors
 /// The packet is malformed.
 pub fn decode(packet: &[u8]) -> Result<(&[u8], Vec<Item>), MalformedPacket> {
+    decode_news(packet, |_| None)
+}
+
+/// Like [`decode`], but skips the facts of a member if they are the `known` ones. Each arrives a dozen times, and reading them is
+/// most of the work of a packet.
+pub(super) fn decode_news(
+    packet: &[u8],
+    known: impl Fn(MemberId) -> Option<Fingerprint>,
+) -> Result<(&[u8], Vec<Item>), MalformedPacket> {
     let (length, rest) = packet.split_first_chunk::<2>().ok_or(MalformedPacket)?;
     let (swim, mut rest) =
         rest.split_at_checked(u16::from_be_bytes(*length).into()).ok_or(MalformedPacket)?;
     let mut items = Vec::new();
     while rest.first().is_some_and(|kind| *kind < ITEM_KINDS) {
+        if let Ok(((FACT_KIND, id), _)) = postcard::take_from_bytes::<(u8, MemberId)>(rest)
+            && let Some(fingerprint) = known(id)
+            && let Some((item, left)) = rest.split_at_checked(fingerprint.length)
+            && Fingerprint::of_bytes(item) == fingerprint
+        {
+            rest = left;
+            continue;
+        }
         let (item, left) = postcard::take_from_bytes(rest).map_err(|_| MalformedPacket)?;
         items.push(item);
         rest = left;
@@ -253,6 +288,22 @@ mod tests {
             generation: 7,
             incarnation: 3,
         })
+    }
+
+    #[test]
+    fn only_the_known_facts_of_a_member_are_skipped() {
+        let known = FactRecord {
+            id: MemberId(1),
+            generation: 1,
+            sequence: 1,
+            has_left: false,
+            said_at: 0,
+            facts: facts("a"),
+        };
+        let later = Item::Fact(FactRecord { sequence: 2, ..known.clone() });
+        let items = [Item::Fact(known.clone()), report(), later.clone(), Item::Fact(known.clone())];
+        let packet = [with_swim(&[]), items.iter().flat_map(Item::encode).collect()].concat();
+        assert_eq!(decode_news(&packet, |_| Some(Fingerprint::of(&known))).unwrap().1, [report(), later]);
     }
 
     #[test]

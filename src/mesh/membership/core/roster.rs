@@ -6,12 +6,13 @@ mod isolation;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    hash::BuildHasher as _,
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
 
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxBuildHasher, FxHashMap};
 
 use super::{
     addresses::Addresses,
@@ -19,7 +20,7 @@ use super::{
     fact::Facts,
     names::{self, Certified, Title},
     needs::Needs,
-    packet::{FactRecord, MAX_MEMBERS},
+    packet::{FactRecord, Fingerprint, MAX_MEMBERS},
     proof::{Proof, Standing},
     view::{MASS_LOSS_WINDOW, Member, MemberId, MemberState, MembershipView, Routable},
 };
@@ -69,10 +70,10 @@ pub struct Roster {
     needs: Option<Arc<Needs>>,
     statuses: FxHashMap<MemberId, MemberStatus>,
     records: FxHashMap<MemberId, FactRecord>,
-    /// The facts in `records`, shared with each view.
-    shared_facts: FxHashMap<MemberId, Arc<Facts>>,
-    /// Since when the facts of each member have had their node name.
-    named_at: FxHashMap<MemberId, Mono>,
+    /// The facts in `records`, shared with each view, and how they look in a packet.
+    shared_facts: FxHashMap<MemberId, (Arc<Facts>, Fingerprint)>,
+    /// Since when the facts of each member have had their node name, and its hash. Each new name is searched among all others.
+    named_at: FxHashMap<MemberId, (Mono, u64)>,
     proofs: FxHashMap<MemberId, Proof>,
     /// The names in the certificates that members have presented, and in that of this node.
     certified: FxHashMap<MemberId, Certified>,
@@ -134,6 +135,10 @@ impl Roster {
         self.records.get(&id)
     }
 
+    pub(super) fn fingerprint(&self, id: MemberId) -> Option<Fingerprint> {
+        self.shared_facts.get(&id).map(|(_, fingerprint)| *fingerprint)
+    }
+
     /// The facts of all members.
     pub fn records(&self) -> impl Iterator<Item = &FactRecord> {
         self.records.values()
@@ -148,9 +153,11 @@ impl Roster {
         if is_new {
             let before = self.records.insert(record.id, record.clone());
             if before.is_none_or(|before| before.facts.node != record.facts.node) {
-                self.named_at.insert(record.id, self.last_packet);
+                self.named_at
+                    .insert(record.id, (self.last_packet, FxBuildHasher.hash_one(&*record.facts.node)));
             }
-            self.shared_facts.insert(record.id, Arc::new(without_calls(&record.facts)));
+            self.shared_facts
+                .insert(record.id, (Arc::new(without_calls(&record.facts)), Fingerprint::of(record)));
             self.review(record.id);
         }
         is_new
@@ -368,7 +375,7 @@ impl Roster {
         if let Some(proof) = self.contradicted_proof(id) {
             return Some(Arc::clone(&proof.facts));
         }
-        let facts = self.shared_facts.get(&id)?;
+        let (facts, _) = self.shared_facts.get(&id)?;
         Some(match self.outdated_server_proof(id) {
             Some(proof) => Arc::new(Facts { store: proof.facts.store, ..Facts::clone(facts) }),
             None => Arc::clone(facts),
@@ -434,8 +441,11 @@ impl Roster {
         title: Title,
         except: MemberId,
     ) -> impl Iterator<Item = (MemberId, SocketAddr)> {
-        self.records
+        let wanted = FxBuildHasher.hash_one(node);
+        self.named_at
             .iter()
+            .filter(move |(_, (_, hash))| *hash == wanted)
+            .filter_map(|(id, _)| self.records.get_key_value(id))
             .filter(move |(id, record)| **id != except && &*record.facts.node == node)
             .filter(move |(id, record)| Title::of(&record.facts, self.certified.get(id)) >= title)
             .filter_map(|(id, _)| Some((*id, self.statuses.get(id)?)))
@@ -452,7 +462,7 @@ impl Roster {
     pub fn had_name_first(&self, id: MemberId, node: &str, rival: MemberId) -> bool {
         let since = self.named_at.get(&id).zip(self.named_at.get(&rival));
         self.records.get(&id).is_some_and(|record| &*record.facts.node == node)
-            && since.is_some_and(|(own, other)| own <= other)
+            && since.is_some_and(|(own, other)| own.0 <= other.0)
     }
 
     fn routable(&self, id: MemberId, status: &MemberStatus, now: Mono) -> Routable {

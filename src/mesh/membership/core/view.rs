@@ -239,17 +239,19 @@ impl MembershipView {
         }
     }
 
-    /// Sets [`Self::addresses`] to that of this node, and those of `all` whose members are strict or have an open listener.
+    /// Sets [`Self::addresses`] to that of this node, and those of `all` whose members are strict or have an open listener. They must be
+    /// sorted by member.
     pub fn hold_addresses<'a>(&mut self, all: impl Iterator<Item = &'a Arc<Holding>>) {
         let listens = |member: &Arc<Member>, holding: &Holding| {
             let has_endpoint = member.facts.as_ref().is_some_and(|facts| facts.endpoint.is_some());
             member.address.ip() == holding.address.ip()
                 && (member.routable != Routable::No || (has_endpoint && member.state.is_live()))
         };
+        let mut members = self.members.iter().peekable();
         let counts = |holding: &&Arc<Holding>| {
-            let restarting = self.restarting.iter().filter(|member| member.id == holding.member);
-            holding.is_kept()
-                || self.member(holding.member).into_iter().chain(restarting).any(|one| listens(one, holding))
+            while members.next_if(|member| member.id < holding.member).is_some() {}
+            let mut known = members.peek().copied().into_iter().chain(&self.restarting);
+            known.any(|one| one.id == holding.member && listens(one, holding)) || holding.is_kept()
         };
         let own = self.own.and_then(|id| self.member(id)).and_then(|own| {
             let facts = own.facts.clone().filter(|facts| facts.secured && facts.endpoint.is_some())?;

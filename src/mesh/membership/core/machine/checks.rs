@@ -12,7 +12,12 @@ use super::{
     Event, Machine, Output,
     event::{CALL_TIMEOUT, Call, Purpose, Route},
 };
-use crate::core::{addresses::Hold, message::MemberInfo, needs::Needs, view::MemberId};
+use crate::core::{
+    addresses::{Hold, Holding},
+    message::MemberInfo,
+    needs::Needs,
+    view::MemberId,
+};
 use outrigger_types::{Backoff, CollectMap as _, Mono};
 
 /// What the servers say about a member, in answer to [`Output::AskServers`].
@@ -184,10 +189,11 @@ impl Machine {
     fn settle_addresses(&mut self) -> bool {
         let (addresses, checks) = (&mut self.roster.addresses, &mut self.checks);
         let mut has_decided = false;
-        let is_called =
-            |id: &MemberId| checks.called.as_ref().is_none_or(|all| all.binary_search(id).is_ok());
-        let unproved = addresses.all().filter(|holding| holding.hold != Hold::Proved);
-        let unproved: BTreeSet<MemberId> = unproved.map(|holding| holding.member).filter(is_called).collect();
+        let is_unproved = |holding: &Arc<Holding>| holding.hold != Hold::Proved;
+        let unproved: BTreeSet<MemberId> = match &checks.called {
+            Some(called) => called.iter().copied().filter(|id| addresses.of(*id).any(is_unproved)).collect(),
+            None => addresses.all().filter(|one| is_unproved(one)).map(|one| one.member).collect(),
+        };
         checks.questions.pauses.retain(|id, _| unproved.contains(id));
         for id in unproved {
             let was_pending = addresses.of(id).filter(|holding| holding.hold.is_pending()).count();

@@ -104,7 +104,7 @@ impl Machine {
             return Ok(());
         }
         let (sender, bytes) = packet::unwrap(Hop::FromServer, bytes).unwrap_or((sender, bytes));
-        let (swim, items) = packet::decode(bytes)?;
+        let (swim, items) = packet::decode_news(bytes, |id| self.roster.fingerprint(id))?;
         let identity = if swim.is_empty() { None } else { Some(self.validate_swim(sender, swim)?) };
         self.roster.record_packet(now);
         self.hooks.roll_call.record_packet(sender);
