@@ -39,15 +39,23 @@ impl Sockets {
         Self(texts.flat_map(|text| text.lines().filter_map(socket).collect::<Vec<_>>()).collect())
     }
 
-    /// Returns the ports of [`Self::public_listeners`]. The kernel lists the listeners first, so the connections are not read.
-    pub(super) fn public_ports() -> BTreeSet<u16> {
+    /// Reads only the listeners, which the kernel lists before the connections.
+    pub(super) fn read_listeners() -> Self {
         let listeners = |file| {
             let sockets = BufReader::new(file).lines().map_while(Result::ok).filter_map(|line| socket(&line));
             sockets.take_while(|socket| socket.state == SocketState::Listening)
         };
-        let all =
-            Self(PROC_FILES.iter().filter_map(|list| File::open(list).ok()).flat_map(listeners).collect());
-        all.public_listeners().map(|socket| socket.port).collect()
+        Self(PROC_FILES.iter().filter_map(|list| File::open(list).ok()).flat_map(listeners).collect())
+    }
+
+    /// Returns the ports of [`Self::public_listeners`].
+    pub(super) fn public_ports(&self) -> BTreeSet<u16> {
+        self.public_listeners().map(|socket| socket.port).collect()
+    }
+
+    /// Returns the inodes of the listeners on one of these ports. They change when their server starts again.
+    pub(super) fn listener_inodes(&self, ports: &[u16]) -> BTreeSet<u64> {
+        self.matching(ports, SocketState::Listening).map(|socket| socket.inode).collect()
     }
 
     /// Returns the users who listen on one of these ports.
@@ -114,6 +122,16 @@ mod tests {
         let count_open = |ports: &[u16], families: &[Family]| sockets.count_open(ports, families);
         assert_eq!((count_open(&[15001, 15006], &Family::ALL), count_open(&[15006], &Family::ALL)), (3, 2));
         assert_eq!((count_open(&[15001, 15006], &[Family::V4]), count_open(&[15006], &[Family::V6])), (2, 1));
+    }
+
+    #[test]
+    fn a_server_that_has_started_again_at_its_port_is_told_from_the_earlier_one() {
+        let seen = |inode: u64| {
+            let line = format!("0: 00000000:3A9E 00000000:0000 0A 0:0 00:0 0 998 0 {inode} 1");
+            let sockets = Sockets(socket(&line).into_iter().collect());
+            (sockets.public_ports(), sockets.listener_inodes(&[15006]))
+        };
+        assert_eq!([seen(7), seen(8)], [([15006].into(), [7].into()), ([15006].into(), [8].into())]);
     }
 
     #[test]

@@ -33,6 +33,9 @@ struct Machine {
     rules: u64,
     entrances: Vec<Entrance>,
     ports: BTreeSet<u16>,
+    /// The sockets of the inbound listener. A restart may be over between two looks at `ports`, and a test during it, such as that
+    /// of `apply`, has found no sidecar.
+    sidecar: BTreeSet<u64>,
 }
 
 /// Runs until the sender of `checks` is dropped. It gets a message whenever the firewall or the network may have changed.
@@ -50,8 +53,11 @@ pub(crate) fn run(checks: &Receiver<()>) {
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
         }
+        let listeners = Sockets::read_listeners();
+        let inbound = Record::read().and_then(|record| record.rules.inbound).map(|(port, _)| port);
         machine.ports =
-            Sockets::public_ports().into_iter().filter(|port| *port < FIRST_EPHEMERAL_PORT).collect();
+            listeners.public_ports().into_iter().filter(|port| *port < FIRST_EPHEMERAL_PORT).collect();
+        machine.sidecar = listeners.listener_inodes(inbound.as_slice());
         if machine != tested || clock::now() >= due {
             let _lock = record::test_lock();
             if let Some(Record { args, rules, .. }) = Record::read() {
