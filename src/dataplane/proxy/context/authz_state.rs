@@ -71,10 +71,17 @@ impl AuthzState {
 
     /// Whether a caller may open a connection that is forwarded as bytes.
     pub(crate) fn may_connect(&self, policy: &Policy, caller: Option<&SpiffeId>, port: Port) -> bool {
+        if !self.is_awaiting_rules(policy) {
+            self.samples.count_connection(caller, port, clock::now());
+        }
+        self.may_open(policy, caller, port)
+    }
+
+    /// Like [`Self::may_connect`], but takes no sample: the connection may yet turn out to carry requests, which have their own.
+    pub(crate) fn may_open(&self, policy: &Policy, caller: Option<&SpiffeId>, port: Port) -> bool {
         if self.is_awaiting_rules(policy) {
             return false;
         }
-        self.samples.count_connection(caller, port, clock::now());
         if policy.allows_all() {
             return true;
         }

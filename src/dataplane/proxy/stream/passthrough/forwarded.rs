@@ -21,6 +21,7 @@ use crate::{
 };
 use outrigger_net::{DialError, Stream};
 use outrigger_policy::authz::Port;
+use outrigger_rt::clock;
 use outrigger_snapshot::listeners::ListenersParams;
 use outrigger_telemetry::metrics::{PassthroughResult, TcpResult};
 use outrigger_types::Direction;
@@ -38,7 +39,7 @@ pub(crate) async fn serve_forwarded(
     let generation = worker.policy_changes.generation.get();
     let mut record = Record::new(worker, &plan, Some(caller));
     let (id, port) = (Some(&caller.id), Port::Program(record.address.port()));
-    let is_allowed = || worker.authz.may_connect(&worker.snapshot.load().inbound.authz, id, port);
+    let is_allowed = || worker.authz.may_open(&worker.snapshot.load().inbound.authz, id, port);
     // The caller's sidecar does not look at what it sends to such a port, so only the first bytes can tell.
     let is_http_only = worker.snapshot.peek().inbound.allows_only_http(id, port);
     let (mut upstream, result) = match is_http_only {
@@ -84,6 +85,7 @@ pub(crate) async fn serve_forwarded(
             TcpResult::Denied
         }
         (Ok(mut opening), Some(upstream)) => {
+            record.sample();
             if opening.pass(&mut screen, Some(caller)) {
                 record.up.prepend(&opening.client);
                 record.down.prepend(&opening.server);
@@ -147,7 +149,14 @@ fn to_program(
 }
 
 impl Record<'_> {
+    /// Notes the connection for the preview of rules, once it is known to carry no requests.
+    fn sample(&self) {
+        let (id, port) = (self.caller.map(|caller| &caller.id), Port::Program(self.address.port()));
+        self.worker.authz.samples.count_connection(id, port, clock::now());
+    }
+
     fn refuse(&mut self) -> ForwardResult {
+        self.sample();
         self.result = Some(TcpResult::Denied);
         self.plan.metrics.record_result(PassthroughResult::Forbidden);
         ForwardResult::Denied
