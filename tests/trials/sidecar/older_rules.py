@@ -63,7 +63,7 @@ def main() -> None:
         command = ("intentions", "allow", "*", "--to", "pay", "--port", port, "--except", "edge", "--token-file", shop.token_file)
         check(shop.edge.cli(*command).returncode == 7, "--port and --except need --force, too")
         done = shop.edge.cli(*command, "--force")
-        check(f"/pay/{port} revision" in done.stdout, "  and the name of their rule has the port", done)
+        check(f"/{port}/pay revision" in done.stdout, "  and the name of their rule has the port", done)
         until(shop, "web-1", "/", [200, 403])
         listing = shop.edge.cli("intentions", "ls").stdout
         check(f"everything at port {port}; except from edge" in listing, "  `intentions ls` shows both", listing)

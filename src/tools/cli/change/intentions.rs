@@ -65,7 +65,7 @@ pub(crate) struct RuleArgs {
     /// Not for this caller; can be repeated
     #[arg(long, value_name = "SOURCE")]
     except: Vec<String>,
-    /// Name of the rule. Default: SOURCE/SERVICE and each /PORT, so a later `allow` or `deny` for the same pair replaces the earlier rule
+    /// Name of the rule. Default: SOURCE/SERVICE or SOURCE/PORT/SERVICE, so a later `allow` or `deny` for the same pair replaces the earlier rule
     #[arg(long)]
     name: Option<String>,
     /// Caller: a service, `batch-*`, `*`, `*.NAMESPACE`, `anonymous` or a SPIFFE ID
@@ -113,9 +113,9 @@ fn write(args: &RuleArgs, action: &str) -> Result<(), Failure> {
         None => args.admin.get::<OwnService>("/v1/status")?.service,
     };
     let ports = &args.ports.iter().copied().collect::<BTreeSet<u16>>();
-    // A rule for one port must not replace that for the whole service.
+    // A rule for one port must not replace that for the whole service. The last part says for whom the name is reserved.
     let with_ports =
-        || ports.iter().fold(default_name(&args.source, &to), |name, port| format!("{name}/{port}"));
+        || default_name(&ports.iter().fold(args.source.clone(), |name, port| format!("{name}/{port}")), &to);
     let name = args.name.clone().unwrap_or_else(with_ports);
     let except = (!args.except.is_empty()).then(|| json!({ "sources": args.except }));
     let rule = sorted(&Rule { source: &args.source, action, destination: &to, ports, except });
