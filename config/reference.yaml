@@ -472,7 +472,9 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
     # again when its TTL expires. A name without a final dot is also tried in the search domains of /etc/resolv.conf, depending on
     # `ndots`, so `payments:80` works in Kubernetes; example
     dns: payments.example.com:80
-    tls: # Default: none. TLS to services outside of the mesh
+    # TLS to services outside of the mesh. Default: the mutual TLS of the mesh, or plaintext if `mtls` is off. An endpoint without
+    # a sidecar and without TLS needs `mode: disabled`
+    tls:
       # With `simple`, only the endpoint has a certificate. With `mutual`, the sidecar has one, too. `mesh` uses the mutual TLS of
       # the mesh. Default: the mode that the other keys are for; example
       mode: mutual

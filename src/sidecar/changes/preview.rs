@@ -18,6 +18,8 @@ outrigger_types::text_enum! {
         Shadowed = "shadowed",
         /// Its list of hosts is at sidecars that capture no connections.
         Uncaptured = "uncaptured",
+        /// It denies only at ports that the rules do not protect.
+        Unprotected = "unprotected",
         /// The requests that it is for get their timeout elsewhere.
         Overridden = "overridden",
         /// The effective configuration stays as it is.
@@ -64,6 +66,11 @@ fn without_effect(change: &SharedChange) -> String {
             Cause::NoSidecar => ("", "it applies to no running sidecar"),
             Cause::Shadowed => ("", "other routes or rules decide all of its requests"),
             Cause::Uncaptured => ("`egress` in ", "none of its sidecars captures connections"),
+            Cause::Unprotected => (
+                "",
+                "its ports stay open; rules protect another port than the application's only with capture and strict \
+                 mutual TLS, and not port 22 or those in `mtls.open_ports`",
+            ),
             Cause::Overridden => {
                 ("`timeout` in ", "recent requests get their timeout from a route or a more specific setting")
             }

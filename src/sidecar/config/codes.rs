@@ -192,7 +192,8 @@ codes! {
         the expected values.";
     NEVER_MATCHES = "OR324", "The condition is about a header that sidecars remove (`te`, `transfer-encoding`, \
         `authorization` with `forward_token: false`), add (`x-request-id`) or compare in lower case (`upgrade`), \
-        so it does not match what the client has sent. Remove the condition, or follow the hint.";
+        so it does not match what the client has sent. Or `except.sources` has `*`, which leaves out every service. \
+        Remove the condition, or follow the hint.";
     NOT_FEDERATED = "OR325", "The rule has an identity of another trust domain, but this sidecar does not \
         have the roots of that domain: certificates from it are rejected before the rules are evaluated. Set \
         the file with the roots in `mtls.federates_with`, or correct the identity.";

@@ -11,7 +11,7 @@ use super::{
 };
 use outrigger_identity::jwt::JwtParams;
 use outrigger_policy::{
-    authz::{Action, RuleParams},
+    authz::{Action, RuleParams, RuleSource},
     route::{HeaderMatch, PathPattern, Pattern, ValueMatch},
 };
 
@@ -109,6 +109,21 @@ pub(super) fn warn_on_rule(rule: &RuleParams, jwt: Option<&JwtParams>, span: Spa
         )
         .label(label)
         .add_to(report);
+    }
+}
+
+/// Warns about an exception that leaves a rule next to no caller.
+pub(super) fn warn_on_exceptions(rule: &RuleParams, span: Span, report: &mut Report) {
+    if rule.except.sources.contains(&RuleSource::Any) {
+        warning(codes::NEVER_MATCHES, span, "`*` in `except.sources` leaves out every service")
+            .label(match rule.action {
+                Action::Allow => "this rule allows none of them",
+                Action::Deny => {
+                    "this rule denies only anonymous callers, and other namespaces or trust domains"
+                }
+            })
+            .help("name the services, or write `*.NAMESPACE`")
+            .add_to(report);
     }
 }
 

@@ -32,6 +32,7 @@ mod parse;
 mod patterns;
 mod ports_only;
 mod precedence;
+mod protected_ports;
 mod redact;
 mod report;
 mod reuse;

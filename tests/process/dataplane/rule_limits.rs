@@ -3,11 +3,19 @@
 use outrigger::proxy::sidecar_tunnel::ForwardResult;
 use serde_json::{Value, json};
 
-use super::other_ports::{Callee, echoing_program, program};
-use crate::support::{
-    App, SHORT_TIMEOUT, eventually,
-    own_network::own_network,
-    sidecar::{run, with},
+use super::{
+    mtls::mtls_config,
+    other_ports::{Callee, echoing_program, program},
+};
+use crate::{
+    mesh::store::node,
+    support::{
+        App, SHORT_TIMEOUT, Sidecar,
+        authority::{Authority, CertDir},
+        eventually,
+        own_network::own_network,
+        sidecar::{Directory, free_address, run, with},
+    },
 };
 
 /// The status of a request to the port of `server`; 0 if the connection is denied.
@@ -32,6 +40,13 @@ fn predicted(callee: &Callee, caller: &str, server: &App, path: &str) -> String 
         run(&["intentions", "test", "--from", caller, "--port", &port, "--path", path, "--admin", &admin]);
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
+}
+
+/// All that the command in `line` prints.
+fn printed(sidecar: &Sidecar, line: &str) -> String {
+    let admin = sidecar.admin().to_string();
+    let output = run(&line.split(' ').chain(["--admin", &admin]).collect::<Vec<_>>());
+    String::from_utf8([output.stderr, output.stdout].concat()).unwrap()
 }
 
 fn rules(rules: &Value) -> Value {
@@ -200,4 +215,82 @@ async fn a_deny_rule_for_a_path_keeps_other_ports_closed_as_in_earlier_releases(
         [callee.status_of("web", "/", "").await, callee.status_of("web", "/admin", "").await],
         [200, 403]
     );
+}
+
+#[tokio::test]
+async fn a_test_without_a_request_does_not_hide_that_connections_are_denied() {
+    let (app, folder) = (App::with_body("app").await, CertDir::for_service(&Authority::new("mesh"), "db"));
+    let rules = rules(&json!([
+        { "name": "all", "source": "*", "action": "allow" },
+        { "name": "admin", "source": "*", "action": "deny", "permissions": [{ "path_prefix": "/admin" }],
+          "except": { "sources": ["web"] } },
+    ]));
+    let allowed = "  allowed by `all`\n";
+    for (service, without_path, with_path) in [
+        (json!({}), "  GET / is allowed by `all`; a TCP connection is denied by `admin`\n", allowed),
+        (json!({ "protocol": "tcp" }), "  denied by `admin`\n", "  denied by `admin`\n"),
+        (json!({ "protocol": "http1" }), allowed, allowed),
+    ] {
+        let own =
+            with(json!({ "service": with(service, json!({ "address": app.endpoint() })) }), rules.clone());
+        let sidecar = Sidecar::start(mtls_config("db", &folder, "strict", own)).await;
+        for (caller, expected) in [("ops", without_path), ("ops --path /", with_path), ("web", allowed)] {
+            let text = printed(&sidecar, &format!("intentions test --from {caller}"));
+            assert!(text.ends_with(expected), "{caller}: {text}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_preview_counts_a_call_at_another_port_once() {
+    let Some(ip) = own_network() else { return };
+    let (app, metrics, database) = (App::with_body("app").await, program().await, echoing_program().await);
+    let data = Directory::new();
+    let alone =
+        with(node("api", &[], "127.0.0.1:0", Some(&data)), json!({ "store": { "bootstrap_expect": 1 } }));
+    let callee = Callee::start(ip, &app, alone).await;
+    assert_eq!(status_at(&callee, "web", &metrics, "/metrics").await, 200);
+    let mut client = callee.client("web", &database).await;
+    client.send(b"\0query").await;
+    assert_eq!(client.bytes(6).await, b"\0query");
+    let line = format!("intentions deny web --to api --port {} --dry-run", metrics.address.port());
+    let text = eventually("a preview", async || {
+        Some(printed(&callee.sidecar, &line)).filter(|text| text.contains("recent calls"))
+    })
+    .await;
+    assert!(text.contains("50 % of recent calls web → api would be denied"), "{text}");
+    let ssh = printed(&callee.sidecar, "intentions deny web --to api --port 22 --dry-run");
+    assert!(ssh.contains("its ports stay open") && !text.contains("no effect"), "{ssh}\n{text}");
+}
+
+#[tokio::test]
+async fn explain_tells_the_name_of_a_service_from_the_address_of_its_member() {
+    let Some(ip) = own_network() else { return };
+    let (app, authority, gossip) =
+        (App::with_body("app").await, Authority::new("mesh"), free_address().to_string());
+    let folders = ["db", "ops"].map(|service| CertDir::for_service(&authority, service));
+    let db = json!({
+        "mesh": node("db", &[], &gossip, None)["mesh"],
+        "service": { "address": app.endpoint() },
+        "listeners": { "transparent": true, "inbound": { "address": format!("{ip}:0") } },
+        "intentions": { "rules": [{ "source": "*", "action": "allow" }, { "source": "ops", "action": "deny", "ports": [9100] }] },
+    });
+    let _db = Sidecar::start(mtls_config("db", &folders[0], "strict", db)).await;
+    let data = Directory::new();
+    let ops = json!({
+        "mesh": with(node("ops", &[&gossip], "127.0.0.1:0", Some(&data))["mesh"].take(), json!({ "route_by_name": true })),
+        "listeners": { "transparent": true, "dns": "127.0.0.1:0" },
+    });
+    let ops = Sidecar::start(mtls_config("ops", &folders[1], "strict", ops)).await;
+    let explain = |url: &str| printed(&ops, &format!("explain {url}"));
+    eventually("db is known", async || {
+        explain("tcp://db.mesh:9100").contains("forwarded to db").then_some(())
+    })
+    .await;
+    for (url, expected) in [
+        ("tcp://db:9100", "forwarded to db"),
+        (&format!("http://{ip}:9100/metrics"), "a member of db, whose rules may deny it"),
+    ] {
+        assert!(explain(url).contains(expected), "{}", explain(url));
+    }
 }

@@ -151,6 +151,10 @@ async fn a_change_warns_of_limits_that_requests_exceed_and_of_entries_without_ef
         ("policies: { fixed: { timeout: 250ms } }", "`timeout` in `policies/fixed` has no effect"),
         ("policies: { pay: { connect_timeout: 5s } }", "the change of `policies/pay` has no effect"),
         ("policies: { web: { egress: { hosts: [a.example] } } }", "`egress` in `policies/web` has no effect"),
+        (
+            "intentions: { b: { source: anonymous, action: deny, destination: web, ports: [1] } }",
+            "its ports stay open",
+        ),
         ("ratelimits: { a: { rate: 1/m, only: { nodes: [none] } } }", "it applies to no running sidecar"),
         (
             "intentions: { b: { source: anonymous, action: allow, destination: web } }",
@@ -165,6 +169,10 @@ async fn a_change_warns_of_limits_that_requests_exceed_and_of_entries_without_ef
         );
     }
 
+    assert!(
+        printed("intentions allow anonymous --to web --except * --dry-run")
+            .contains("leaves out every service")
+    );
     assert!(printed("policies set pay timeout=250ms --dry-run").contains(slow));
     assert!(printed("policies set pay timeout=250ms").contains(slow));
     printed("policies set pay timeout=1m --wait 30s");

@@ -85,6 +85,9 @@ pub struct DryRunOutcome {
     /// The decision.
     #[serde(flatten)]
     pub decision: Option<DryRunDecision>,
+    /// The decision about a TCP connection to that port, if the port takes both and it differs from that about the request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub connection: Option<DryRunDecision>,
     /// Why there is no decision.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
@@ -99,7 +102,7 @@ pub struct DryRunDecision {
     /// The deciding rule, if the client may know its name.
     pub rule: Option<String>,
     /// `rule`, `default_action`, `mtls` or `rules_unread`. At another port than the application's also `passthrough_off`, or
-    /// `open_port` if no rule applies there.
+    /// `open_port` if no rule applies there. For a connection also `request_checks`, if a JWT or `ext_authz` is required.
     #[serde(default)]
     pub reason: String,
     /// `enforce` or `audit`, if the rules were evaluated.

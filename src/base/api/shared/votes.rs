@@ -26,7 +26,7 @@ pub struct Poll {
     /// New rate limits that recent requests have exceeded.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub rate_limits: Vec<LowRateLimit>,
-    /// Why written entries have no effect, by key: `no_sidecar`, `shadowed`, `uncaptured`, `overridden` or `same`.
+    /// Why written entries have no effect, by key: `no_sidecar`, `shadowed`, `uncaptured`, `unprotected`, `overridden` or `same`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub no_effect: BTreeMap<String, String>,
 }

@@ -122,7 +122,7 @@ pub(super) async fn admit_to(
             // The sidecar's own test of the rules.
             None if destination.ip() == outrigger_types::virtual_network::FIRST => InterceptAction::Refused,
             None => {
-                observed::no_route(worker, destination.port());
+                observed::no_route(worker, destination);
                 InterceptAction::Refused
             }
         };
@@ -188,7 +188,7 @@ async fn wait_for_service(
         }
         found = new_service::wait_for(worker, destination) => found.map_or_else(
             || {
-                observed::no_route(worker, destination.port());
+                observed::no_route(worker, destination);
                 ControlFlow::Break(InterceptAction::Refused)
             },
             ControlFlow::Continue,

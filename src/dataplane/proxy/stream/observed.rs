@@ -1,7 +1,10 @@
 //! Puts connections that are forwarded as bytes into the views of the mesh and into the metrics by peer. It names their ends;
 //! the journal counts. The access log is not written here.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
 use crate::context::{Worker, security::Caller};
 use outrigger_journal::{ANONYMOUS, Ending, Ends, Meter};
@@ -47,13 +50,17 @@ pub(crate) fn deny(
     );
 }
 
-/// Counts a connection to `port` of a virtual address that stands for no service.
-pub(crate) fn no_route(worker: &Worker, port: u16) {
+/// Counts a connection to a virtual address that stands for no service, with the name for which DNS has given it out.
+pub(crate) fn no_route(worker: &Worker, destination: SocketAddr) {
+    let host = match (destination.ip(), &worker.snapshot.peek().names) {
+        (IpAddr::V4(address), Some(names)) => names.addresses.peek().host(address).cloned(),
+        _ => None,
+    };
     let ends = Ends {
         direction: Direction::Outbound,
         peer: "",
-        host: "",
-        port,
+        host: host.as_deref().unwrap_or_default(),
+        port: destination.port(),
         endpoint: "",
         is_mutual: false,
         tunnel: None,

@@ -39,11 +39,13 @@ pub(super) fn judge(
                     flows.iter().filter(|flow| record.is_default() || flow.labels.service == record.name);
                 own.map(|flow| flow.calls[1].timeout.unwrap_or_default() != timeout).min()
             });
+        let is_in_vain = (record.kind == RecordKind::Intention).then(|| next.denies_in_vain(&record.name));
         let causes = [
             (Cause::NoSidecar, Some(false)),
             // An entry that becomes shadowed loses the effect that it had.
             (Cause::Shadowed, Some(old.is_none() && status.is_shadowed())),
             (Cause::Uncaptured, has_new_list.then_some(directory.passthrough.is_none())),
+            (Cause::Unprotected, is_in_vain.flatten()),
             (Cause::Overridden, is_overridden),
             (Cause::Same, Some(is_same)),
         ];

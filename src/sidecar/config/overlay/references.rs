@@ -294,11 +294,10 @@ fn references<'n>(record: &'n Record, node: &'n Node) -> Vec<ServiceReference<'n
                 (form::is_name(prefix, "") && reference.name != ANONYMOUS)
                     || NamespacePattern::parse(reference.name).is_some()
             };
-            ["source", "destination"]
-                .iter()
-                .filter_map(|key| reference_at(node, key))
-                .filter(is_service)
-                .collect()
+            let excepted =
+                node.get("except").and_then(|except| except.get("sources")).map_or(&[][..], Node::items);
+            let named = ["source", "destination"].into_iter().filter_map(|key| node.get(key));
+            named.chain(excepted).filter_map(reference).filter(is_service).collect()
         }
     });
     references
@@ -316,7 +315,10 @@ fn zones(node: &Node) -> &[Entry] {
 }
 
 fn reference_at<'n>(node: &'n Node, key: &str) -> Option<ServiceReference<'n>> {
-    let value = node.get(key)?;
+    reference(node.get(key)?)
+}
+
+fn reference(value: &Node) -> Option<ServiceReference<'_>> {
     let name = &value.scalar()?.text;
     Some(ServiceReference { name, span: value.span, subset: None, is_called: false })
 }
@@ -436,6 +438,9 @@ routes: [{ name: old, service: named }]
             ("intentions/a", "{ source: \"batch-*\", action: deny }", "warning", "starts with `batch-`"),
             ("intentions/a", "{ source: \"sh*\", action: deny, destination: \"*\" }", "", ""),
             ("intentions/a", "{ source: anonymous, action: deny }", "", ""),
+            ("intentions/a", "{ source: web, except: { sources: [shop, anonymous] } }", "", ""),
+            ("intentions/a", "{ source: web, except: { sources: [shpo] } }", "error", "did you mean `shop`?"),
+            ("intentions/a", "{ source: web, except: { sources: [job] } }", "warning", "service `job`"),
             ("intentions/a", "{ source: \"spiffe://a.test/service/x\", action: deny }", "", ""),
         ] {
             let (level, finding) = found(&[], key, text, &known_services());

@@ -98,6 +98,7 @@ pub(crate) fn read(
     warn_ineffective_rules(&rules, mtls, report);
     for rule in &rules {
         dead_conditions::warn_on_rule(&rule.params, jwt, rule.span, report);
+        dead_conditions::warn_on_exceptions(&rule.params, rule.span, report);
     }
     params.rules = rules.into_iter().map(|rule| rule.params).collect();
     Intentions::Configured(params)

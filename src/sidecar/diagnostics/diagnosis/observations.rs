@@ -79,6 +79,8 @@ observed! {
         changes: Vec<Change>,
         /// The conditions of the last check: name, subject, and when each began.
         held: Vec<(String, String, Time)>,
+        /// The keys of the rejected entries that have a setting of a later release. The asker fills this in.
+        unreadable_entries: Vec<String>,
         /// What a sidecar of another release has found by itself.
         reported: Vec<Condition>,
     }

@@ -45,7 +45,7 @@ pub(crate) fn outbound(local: &Local, host: &str, port: Option<u16>) -> Answer {
         answer.step("listener", format!("`listeners.tcp`, to {}", cluster.params.name)).at(place).state =
             Some(listener.address.to_string());
         to_service(local, cluster, &mut answer);
-    } else if local.config.listeners.dns.is_some() && name != host {
+    } else if local.config.listeners.dns.is_some() && (name != host || is_short_name(local, name)) {
         answer
             .step("listener", "captured at the address of the name")
             .at(local.section(&["listeners"]).place("dns"));
@@ -58,6 +58,12 @@ pub(crate) fn outbound(local: &Local, host: &str, port: Option<u16>) -> Answer {
             }
             Some(port) => by_name(local, port.name, &mut answer),
             None => by_name(local, name, &mut answer),
+        }
+        if name == host && port.is_some() {
+            let hint = format!(
+                "every port of `{name}.mesh` leads to the application; for another program, name an address"
+            );
+            answer.step("hint", hint);
         }
     } else if local.snapshot.passthrough.is_none() || is_loopback {
         let why =
@@ -86,17 +92,20 @@ pub(crate) fn inbound(local: &Local, caller: Option<&str>, port: Option<u16>) ->
     let other_port = port.filter(|port| inbound.port().is_some_and(|own| own != *port));
     if let Some(port) = other_port {
         let place = local.section(&["listeners", "inbound"]).place("passthrough");
-        match &local.snapshot.passthrough {
+        match local
+            .snapshot
+            .passthrough
+            .as_ref()
+            .filter(|_| !local.config.is_unprotected(Port::Program(port)))
+        {
             Some(passthrough) if !passthrough.inbound.allowed => {
                 reject(&mut answer, "port", &format!("{own} closes all ports but that of its application"))
                     .at(place);
                 return answer;
             }
-            Some(_) if mode == MtlsMode::Strict => {
-                answer.step("port", format!("{port}, not that of the application")).at(place)
-            }
-            _ => {
-                answer.step("port", format!("{port} is reached without mutual TLS, and no rule applies"));
+            Some(_) => answer.step("port", format!("{port}, not that of the application")).at(place),
+            None => {
+                answer.step("port", format!("{port} is open without mutual TLS, and no rule applies"));
                 answer.end(Outcome::Forwarded, format!("forwarded to {own}"));
                 return answer;
             }
@@ -162,6 +171,11 @@ fn to_service(local: &Local, cluster: &Cluster, answer: &mut Answer) {
     service::add_hops(local, (cluster, name), &candidates, &request, answer);
 }
 
+/// Whether `name` stands for `NAME.mesh`. In Kubernetes, the DNS of the cluster has the short names.
+fn is_short_name(local: &Local, name: &str) -> bool {
+    local.snapshot.kubernetes.is_none() && !inbound_listeners(local, name).is_empty()
+}
+
 /// A connection to `NAME.mesh` goes to the application of the service, whatever its port is.
 fn by_name(local: &Local, name: &str, answer: &mut Answer) {
     // A service is built when it is first called.
@@ -215,16 +229,20 @@ fn is_left_alone(local: &Local, name: &str, ip: Option<IpAddr>) -> bool {
     is_outside && local.config.listeners.captures_only_mesh() && passthrough.egress.is_none()
 }
 
+/// The service and the inbound listener of the member that a captured call to `ip` goes to.
+pub(super) fn member_at(local: &Local, ip: IpAddr) -> Option<(&str, SocketAddr)> {
+    let known = &local.snapshot.passthrough.as_ref()?.sidecars;
+    let uncalled = known.uncalled.members.get(&ip).map(|(service, listener)| (&**service, *listener));
+    let first = known.at(ip).first().map(|first| (&*first.service, first.address));
+    first.or(uncalled.filter(|_| known.announcing(ip).is_none()))
+}
+
 /// A captured connection goes to the address that the client has chosen: `ip`, or that of any member of the service `name`.
 fn captured(local: &Local, name: &str, ip: Option<IpAddr>, port: Option<u16>, answer: &mut Answer) {
     let Some(passthrough) = &local.snapshot.passthrough else { return };
     let (service, addresses): (&str, Vec<SocketAddr>) = match ip {
         Some(ip) => {
-            let known = &passthrough.sidecars;
-            let uncalled = known.uncalled.members.get(&ip).map(|(service, listener)| (service, *listener));
-            let first = known.at(ip).first().map(|first| (&first.service, first.address));
-            let expected = first.or(uncalled.filter(|_| known.announcing(ip).is_none()));
-            expected.map_or((name, Vec::new()), |(service, listener)| (service, vec![listener]))
+            member_at(local, ip).map_or((name, Vec::new()), |(service, listener)| (service, vec![listener]))
         }
         None => (name, inbound_listeners(local, name)),
     };

@@ -97,9 +97,9 @@ fn find_route(local: &Local, request: &DryRun<'_>, answer: &mut Answer) -> Optio
         .as_ref()
         .is_some_and(|known| known.outbound.allowed || known.egress.is_some())
     {
-        if host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
-            answer.unknown("route", &format!("{why}; it passes through to that address"));
+        if let Ok(ip) = host.trim_matches(['[', ']']).parse() {
             let port = if port.is_empty() { ":80" } else { port };
+            describe_address(local, (ip, port.trim_start_matches(':')), &why, answer);
             answer.step("hint", format!("`outrigger explain tcp://{host}{port}` follows a connection there"));
         } else {
             answer.unknown("route", &format!("{why}; it may pass through to the address that DNS gives"));
@@ -111,6 +111,23 @@ fn find_route(local: &Local, request: &DryRun<'_>, answer: &mut Answer) -> Optio
         answer.step("hint", "`outrigger routes ls` there shows what its routes match");
     }
     None
+}
+
+/// Describes a request without a route, which goes to the address in its URL.
+fn describe_address(local: &Local, (ip, port): (IpAddr, &str), why: &str, answer: &mut Answer) {
+    let announced = || Some(&*local.snapshot.passthrough.as_ref()?.sidecars.announcing(ip)?.first()?.service);
+    let Some(service) = connection::member_at(local, ip).map(|(service, _)| service).or_else(announced)
+    else {
+        answer.unknown("route", &format!("{why}; it passes through to that address"));
+        return;
+    };
+    answer.unknown(
+        "route",
+        &format!("no route matches; the address is a member of {service}, whose rules may deny it"),
+    );
+    let own = &local.config.directory.local.name;
+    let test = format!("outrigger intentions test --from {own} --to {service} --port {port}");
+    answer.step("hint", format!("`{test}` with `--method` and `--path` shows their decision"));
 }
 
 fn describe_route(local: &Local, request: &DryRun<'_>, route: &Route, answer: &mut Answer) {

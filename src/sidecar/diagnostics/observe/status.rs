@@ -74,7 +74,11 @@ pub(crate) async fn survey(sidecar: &Sidecar, token: Option<&Secret>) -> Survey 
     let addresses: FxHashMap<_, _> = live.filter_map(|facts| Some((&*facts.node, facts.endpoint?))).collect();
     let names = sidecar.node_names();
     let asker = sidecar.node();
-    let members = answers.given.into_iter().map(|(Node { name: node, service, .. }, report)| {
+    let shared = sidecar.parts.state.running().shared;
+    let has_new_setting = |key: &str| {
+        shared.records.iter().any(|one| one.record.key() == key && one.record.setting_of_0_6().is_some())
+    };
+    let members = answers.given.into_iter().map(|(Node { name: node, service, member, .. }, report)| {
         let mut seen = report.into_observations();
         if node == asker {
             // Its answer was made before its ports were tested.
@@ -85,6 +89,9 @@ pub(crate) async fn survey(sidecar: &Sidecar, token: Option<&Secret>) -> Survey 
             endpoint.node = names.at(&endpoint.address).map(str::to_owned);
         }
         seen.address = addresses.get(&*node).map(ToString::to_string);
+        let is_older = member.and_then(|one| Some(!one.facts.as_ref()?.knows_release_0_6())) == Some(true);
+        let rejected = seen.process.rejected_entries.iter().map(|error| &error.subject);
+        seen.unreadable_entries = rejected.filter(|key| is_older && has_new_setting(key)).cloned().collect();
         // A member speaks only under the names that it has proved.
         seen.member.node = node;
         seen.member.service = service;

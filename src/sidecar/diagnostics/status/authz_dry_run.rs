@@ -14,7 +14,7 @@ use outrigger_config::{
     self as config, CombinedConfig, Config, Record, RecordKind, RecordStatus, Succession,
 };
 use outrigger_membership::{Member, MemberId, MemberState};
-use outrigger_policy::authz::{Action, EnforcementMode, Policy, Port, Reason, Request};
+use outrigger_policy::authz::{Action, Decision, EnforcementMode, Policy, Port, Reason, Request};
 use outrigger_process::{
     calls::MemberCalls,
     queries::{Asker, Question},
@@ -25,8 +25,8 @@ use outrigger_process::{
 use outrigger_proxy::path;
 use outrigger_rpc::Refusal;
 use outrigger_rt::run_blocking;
-use outrigger_snapshot::listeners::MtlsMode;
-use outrigger_types::{Claims, EndpointAddress, SpiffeId};
+use outrigger_snapshot::{Protocol, listeners::MtlsMode};
+use outrigger_types::{Claims, SpiffeId};
 
 /// Question to a member: evaluate a request.
 pub const METHOD: &str = "rules/try";
@@ -63,20 +63,6 @@ pub fn parse_dry_run(body: &[u8]) -> Result<DryRunRequest, Problem> {
         })
 }
 
-/// Where a call to the port `number` ends. Without one, it is for the application.
-fn port_of(number: Option<u16>, bundle: &Config) -> Port {
-    let local = &bundle.directory.local;
-    match &local.address {
-        _ if local.all_ports => number.map_or(Port::Undecided, Port::Application),
-        Some(EndpointAddress::Tcp(own)) => match number {
-            Some(number) if number != own.port() => Port::Program(number),
-            Some(_) | None => Port::Application(own.port()),
-        },
-        Some(EndpointAddress::Unix(_)) => Port::Socket,
-        None => number.map_or(Port::Socket, Port::Program),
-    }
-}
-
 fn to_request(trial: &DryRunRequest, bundle: &Config) -> Result<TrialRequest, String> {
     let domain = &bundle.directory.trust_domain;
     let source = match trial.from.as_str() {
@@ -105,7 +91,7 @@ fn to_request(trial: &DryRunRequest, bundle: &Config) -> Result<TrialRequest, St
     let claims = (!trial.claims.is_empty()).then(|| pairs.collect());
     Ok(TrialRequest {
         source,
-        port: port_of(trial.port, bundle),
+        port: bundle.port_at(trial.port),
         method,
         target,
         headers,
@@ -219,21 +205,13 @@ fn decide(
     show_local_rules: bool,
 ) -> DryRunOutcome {
     let TrialRequest { source, port, method, target, headers, host, upgrade, claims } = request;
-    let (mtls, passthrough) = (&bundle.listeners.mtls, &bundle.directory.passthrough);
     match *port {
         Port::Undecided if !policy.ports().is_empty() => {
             return failed("its rules name ports, so the request needs one (--port)".to_owned());
         }
-        Port::Program(_) if passthrough.as_ref().is_some_and(|all| !all.inbound) => {
-            return denied("passthrough_off");
-        }
-        Port::Program(_) if passthrough.is_none() || !mtls.is_strict() => {
-            return without_rule("allow", "open_port");
-        }
-        Port::Program(number) if mtls.open_ports.contains(&number) => {
-            return without_rule("allow", "open_port");
-        }
-        _ if source.is_none() && mtls.mode == MtlsMode::Strict => return denied("mtls"),
+        port if bundle.is_unprotected(port) => return decided(without_rule("allow", "open_port")),
+        Port::Program(_) if bundle.closes_other_ports() => return denied("passthrough_off"),
+        _ if source.is_none() && bundle.listeners.mtls.mode == MtlsMode::Strict => return denied("mtls"),
         Port::Application(_) | Port::Program(_) | Port::Socket | Port::Undecided => {}
     }
     let request = &Request {
@@ -246,32 +224,42 @@ fn decide(
         upgrade: upgrade.as_ref(),
         claims: claims.as_ref(),
     };
-    let decision = policy.decide(request);
-    let is_application = !matches!(port, Port::Program(_));
-    let (rule, reason) = match decision.reason {
-        Reason::Default => (None, "default_action"),
-        Reason::Rule(index) => (policy.name(index).map(ToString::to_string), "rule"),
+    let describe = |decision: Decision, other_checks: &[Option<&str>]| {
+        let (rule, reason) = match decision.reason {
+            Reason::Default => (None, "default_action"),
+            Reason::Rule(index) => (policy.name(index).map(ToString::to_string), "rule"),
+        };
+        let mode = if policy.mode() == EnforcementMode::Audit { "audit" } else { "enforce" };
+        DryRunDecision {
+            action: if decision.action == Action::Allow { "allow" } else { "deny" }.to_owned(),
+            rule: rule.filter(|name| show_local_rules || shared_rule(shared, name).is_some()),
+            reason: reason.to_owned(),
+            mode: Some(mode.to_owned()),
+            also_asked: Some(other_checks.iter().flatten().map(|check| (*check).to_owned()).collect()),
+        }
     };
-    let rule = rule.filter(|name| show_local_rules || shared_rule(shared, name).is_some());
-    let action = if decision.action == Action::Allow { "allow" } else { "deny" };
-    let other_checks = [
-        bundle.directory.jwt.as_ref().filter(|_| is_application).map(|_| "jwt"),
-        bundle
-            .directory
-            .ext_authz
-            .as_ref()
-            .filter(|_| is_application && !policy.is_exempt(request))
-            .map(|_| "ext_authz"),
-    ];
-    let mode = if policy.mode() == EnforcementMode::Audit { "audit" } else { "enforce" };
-    let decision = DryRunDecision {
-        action: action.to_owned(),
-        rule,
-        reason: reason.to_owned(),
-        mode: Some(mode.to_owned()),
-        also_asked: Some(other_checks.into_iter().flatten().map(str::to_owned).collect()),
+    let (directory, is_application) = (&bundle.directory, !matches!(port, Port::Program(_)));
+    let jwt = directory.jwt.as_ref().filter(|_| is_application);
+    let has_ext_authz = is_application && directory.ext_authz.is_some();
+    let of_request = describe(
+        policy.decide(request),
+        &[jwt.map(|_| "jwt"), (has_ext_authz && !policy.is_exempt(request)).then_some("ext_authz")],
+    );
+    let needs_requests = jwt.is_some_and(|jwt| jwt.issuers.iter().any(|issuer| issuer.required))
+        || (has_ext_authz && !policy.is_exempt_source(request.source));
+    let of_connection = match needs_requests {
+        true => without_rule("deny", "request_checks"),
+        false => describe(policy.decide_connection(request.source, *port), &[]),
     };
-    DryRunOutcome { decision: Some(decision), error: None }
+    match directory.local.protocol {
+        // There, a request is only bytes of a connection.
+        Protocol::Tcp if is_application => decided(of_connection),
+        Protocol::Http1 | Protocol::Http2 if is_application => decided(of_request),
+        _ => DryRunOutcome {
+            connection: (of_connection.action != of_request.action).then_some(of_connection),
+            ..decided(of_request)
+        },
+    }
 }
 
 /// The shared entry behind the rule `name`; `None` for a rule of the file, whose name only its own service and operators
@@ -289,17 +277,19 @@ pub(crate) fn may_see_file(asker: &Asker, config: &Config) -> bool {
 
 /// A denial before any rule is evaluated.
 fn denied(reason: &str) -> DryRunOutcome {
-    without_rule("deny", reason)
+    decided(without_rule("deny", reason))
 }
 
-fn without_rule(action: &str, reason: &str) -> DryRunOutcome {
-    let decision =
-        DryRunDecision { action: action.to_owned(), reason: reason.to_owned(), ..DryRunDecision::default() };
-    DryRunOutcome { decision: Some(decision), error: None }
+fn without_rule(action: &str, reason: &str) -> DryRunDecision {
+    DryRunDecision { action: action.to_owned(), reason: reason.to_owned(), ..DryRunDecision::default() }
+}
+
+fn decided(decision: DryRunDecision) -> DryRunOutcome {
+    DryRunOutcome { decision: Some(decision), connection: None, error: None }
 }
 
 fn failed(error: String) -> DryRunOutcome {
-    DryRunOutcome { decision: None, error: Some(error) }
+    DryRunOutcome { decision: None, connection: None, error: Some(error) }
 }
 
 fn failed_item(error: String) -> DryRunItem {

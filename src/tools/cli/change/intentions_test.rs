@@ -19,6 +19,8 @@ use outrigger_console::{
 #[command(
     after_help = "Queries all sidecars of the service that use the store. The names of the rules in their files are\n\
                   shown only if you ask a sidecar of that service, or have the operator token.\n\n\
+                  Without --method and --path, it also says if a TCP connection would get another answer than the\n\
+                  request, for which --expect holds. A service with `protocol: tcp` decides only about connections.\n\n\
                   Exit codes: 0 success, 1 a decision differs from --expect, 2 usage error, 4 cannot reach the\n\
                   sidecar, 5 no sidecar of the service is known, 6 access denied.\n\n\
                   Examples:\n  \
@@ -37,12 +39,12 @@ pub(crate) struct TestArgs {
     /// Called port. Default: that of the application
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
-    /// Method of the request
-    #[arg(long, default_value = "GET")]
-    method: String,
-    /// Path of the request
-    #[arg(long, default_value = "/")]
-    path: String,
+    /// Method of the request. Default: GET
+    #[arg(long)]
+    method: Option<String>,
+    /// Path of the request. Default: /
+    #[arg(long)]
+    path: Option<String>,
     /// Header of the request, such as `-H 'host: admin.example'`; can be repeated
     #[arg(short = 'H', long = "header", value_name = "NAME: VALUE", value_parser = parse_header)]
     headers: Vec<(String, String)>,
@@ -66,6 +68,14 @@ enum Expected {
     Denied,
 }
 
+/// What the user has asked about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Subject {
+    Request,
+    /// Neither a method nor a path was given, so the caller may not speak HTTP at all.
+    AnyCall,
+}
+
 fn parse_header(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once(':').ok_or("expected `NAME: VALUE`")?;
     Ok((name.trim().to_owned(), value.trim().to_owned()))
@@ -84,14 +94,16 @@ pub(super) fn test(args: &TestArgs) -> Result<(), Failure> {
         from: args.from.clone(),
         to: args.to.clone(),
         port: args.port,
-        method: args.method.clone(),
-        path: args.path.clone(),
+        method: args.method.as_deref().unwrap_or("GET").to_owned(),
+        path: args.path.as_deref().unwrap_or("/").to_owned(),
         headers: args.headers.clone(),
         claims: args.claims.clone(),
         with,
     };
     let response: Received<DryRunReport> = args.admin.send("POST", "/v1/intentions", sorted(&request))?;
-    args.output.print(&response, |response| format_decisions(response, has_proposed));
+    let subject =
+        if args.method.is_some() || args.path.is_some() { Subject::Request } else { Subject::AnyCall };
+    args.output.print(&response, |response| format_decisions(response, has_proposed, subject));
     let is_expected = |item: &DryRunItem| {
         let outcome = if has_proposed { item.with.as_ref() } else { Some(&item.outcome) };
         let action = outcome.and_then(|outcome| outcome.decision.as_ref()).map(|decision| &*decision.action);
@@ -105,27 +117,34 @@ pub(super) fn test(args: &TestArgs) -> Result<(), Failure> {
 }
 
 /// Formats the decisions, one line per sidecar.
-fn format_decisions(response: &DryRunReport, has_proposed: bool) -> String {
+fn format_decisions(response: &DryRunReport, has_proposed: bool, subject: Subject) -> String {
     let items = response.items.iter();
     let row = |item: &DryRunItem| {
         let DryRunSidecar { node, service } = item.sidecar.clone().unwrap_or_default();
-        [optional_cell(node), cell(service), decision(item.outcome.clone())]
+        [optional_cell(node), cell(service), outcome(item.outcome.clone(), subject)]
     };
     if !has_proposed {
         return format_columns(["NODE", "SERVICE", "DECISION"], items.map(row));
     }
     let rows = items.map(|item| {
         let [node, service, now] = row(item);
-        [node, service, now, decision(item.with.clone().unwrap_or_default())]
+        [node, service, now, outcome(item.with.clone().unwrap_or_default(), subject)]
     });
     format_columns(["NODE", "SERVICE", "NOW", "WITH THE FILE"], rows)
 }
 
-fn decision(outcome: DryRunOutcome) -> String {
+fn outcome(outcome: DryRunOutcome, subject: Subject) -> String {
     if let Some(error) = &outcome.error {
         return format!("unknown: {}", printable(error));
     }
-    let DryRunDecision { action, rule, reason, mode, also_asked } = outcome.decision.unwrap_or_default();
+    let request = decision(outcome.decision.unwrap_or_default());
+    match outcome.connection.filter(|_| subject == Subject::AnyCall) {
+        Some(connection) => format!("GET / is {request}; a TCP connection is {}", decision(connection)),
+        None => request,
+    }
+}
+
+fn decision(DryRunDecision { action, rule, reason, mode, also_asked }: DryRunDecision) -> String {
     let decided = if action == "allow" { "allowed" } else { "denied" };
     let reason = match (&rule, &*reason) {
         (Some(rule), _) => format!("by `{}`", printable(rule)),
@@ -134,6 +153,7 @@ fn decision(outcome: DryRunOutcome) -> String {
         (None, "mtls") => "because a client certificate is required".to_owned(),
         (None, "open_port") => "because no rule applies at this port".to_owned(),
         (None, "passthrough_off") => "because only the port of the application is open".to_owned(),
+        (None, "request_checks") => "because only requests can pass jwt or ext_authz".to_owned(),
         (None, "rules_unread") => "because the shared rules are not loaded yet".to_owned(),
         (None, _) => String::new(),
     };
@@ -165,13 +185,13 @@ mod tests {
             { "node": "c", "service": "shop", "error": "the version of the node does not support this request" },
         ] });
         assert_eq!(
-            format_decisions(&parsed(&response), false),
+            format_decisions(&parsed(&response), false, Subject::AnyCall),
             "NODE  SERVICE  DECISION\n\
              a     shop     allowed by `web`, if jwt allows it\n\
              b     shop     denied because no rule matches\n\
              c     shop     unknown: the version of the node does not support this request\n"
         );
-        let with = format_decisions(&parsed(&response), true);
+        let with = format_decisions(&parsed(&response), true, Subject::AnyCall);
         assert!(with.contains("denied by `new-1`, but allowed by `mode: audit`\n"), "{with}");
         assert!(
             with.contains("denied because no rule matches ") && with.contains("  unknown: OR104: unknown\n"),

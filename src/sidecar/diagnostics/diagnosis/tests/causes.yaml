@@ -364,3 +364,21 @@ a queue behind an application that hangs is its consequence:
       - member: pay-1
         application: { trouble: [{ silent: { stuck: 4, given_up: 0, seconds: 60 } }, 940] }
   is: error application-hanging pay-1; cart>pay; instances-needed
+
+a sidecar that is too old for a rule needs an upgrade, and the rule stays:
+  mesh:
+    members:
+      - member: db-1
+        process: { rejected_entries: [{ subject: intentions/a, text: unknown key }] }
+        unreadable_entries: [intentions/a]
+  is: warning shared-left-out db-1
+  says: [upgrade the sidecar of db-1, keep the entry]
+
+the same if it denies callers because of that rule:
+  mesh:
+    members:
+      - member: db-1
+        denied_callers: [{ caller: web, barrier: { shared_rule: { name: a, default_denies: true } } }]
+        unreadable_entries: [intentions/a]
+  is: warning calls-denied db-1
+  says: [upgrade the sidecar of db-1, keep the entry]

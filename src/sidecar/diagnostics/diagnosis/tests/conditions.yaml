@@ -397,6 +397,16 @@ no route:
   is: note calls-unrouted
   says: ["pya"]
 
+connections to a service that is not known:
+  seen: { failures: [{ peer: db, reason: no_route, is_tcp: true, count: 2, total: 2 }] }
+  is: note calls-unrouted
+  says: ["to `db` failed, because no instance", start the service]
+
+connections to an address that stands for no name:
+  seen: { failures: [{ reason: no_route, is_tcp: true, count: 2, total: 2 }] }
+  is: note calls-unrouted
+  says: ["from `web` failed, because no service is known at"]
+
 stalled responses:
   seen: { calls: [{ endpoint_count: 2, endpoints: [{ trouble: [{ stalled: { stuck: 3, seconds: 6 } }, 0] }] }] }
   is: warning endpoint-hanging

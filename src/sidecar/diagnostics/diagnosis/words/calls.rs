@@ -241,7 +241,8 @@ pub(super) fn failures(finding: &Finding<'_>, group: &Failures) -> String {
     let Failures { route, reason, status, rule, .. } = group;
     let count = counted(group.total, if group.is_tcp { "connection" } else { "request" });
     let callee = finding.callee.unwrap_or_default();
-    let calls = format!("{count} from `{}` to `{callee}`", finding.caller.unwrap_or_default());
+    let from = format!("{count} from `{}`", finding.caller.unwrap_or_default());
+    let calls = format!("{from} to `{callee}`");
     let text = match (&**reason, group.setting()) {
         ("request_timeout", _) => {
             format!("the `timeout` ended {calls}, the last after {}", millis(group.millis))
@@ -260,6 +261,10 @@ pub(super) fn failures(finding: &Finding<'_>, group: &Failures) -> String {
         ("bad_answer", _) => format!("{calls} got a response that is not HTTP"),
         ("http2_unsupported", _) => format!("{calls} needed HTTP/2, which the endpoint does not speak"),
         ("tls_plaintext", _) => format!("{calls} used TLS, and the endpoint answered in plaintext"),
+        ("no_route", _) if group.is_tcp && callee.is_empty() => {
+            format!("{from} failed, because no service is known at the called address")
+        }
+        ("no_route", _) if group.is_tcp => format!("{calls} failed, because no instance of it is known"),
         (_, Some((Kind::CallsUnrouted, _))) => format!("{calls} matched no route, and got 404"),
         (_, Some((_, Topic::Capacity))) => format!("a limit (`{reason}`) rejected {calls}"),
         (_, Some((_, Topic::Token))) => format!("the check of JWTs (`{reason}`) rejected {calls}"),

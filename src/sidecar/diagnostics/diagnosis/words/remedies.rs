@@ -1,10 +1,14 @@
 //! What to do about a finding, where its facts allow more than the catalogue says.
 
+use std::collections::BTreeSet;
+
 use super::{View, expiry};
 use crate::diagnosis::{
     catalogue::{Kind, Severity},
     finding::{Fact, Finding},
-    observations::{Barrier, CaptureGap, Endpoint, Failures, Hosts, Outage, Source, Trouble, Way},
+    observations::{
+        Barrier, CaptureGap, DeniedCaller, Endpoint, Failures, Hosts, Outage, Source, Trouble, Way,
+    },
 };
 use outrigger_config::ALL_SERVICES;
 use outrigger_journal::{ANONYMOUS, RejectedClient};
@@ -15,6 +19,9 @@ use outrigger_types::RecordKind;
 
 pub(super) fn remedy(group: &[&Finding<'_>], view: View) -> String {
     let finding = group[0];
+    if let Some(remedy) = upgrade(group) {
+        return remedy;
+    }
     let remedy = specific(finding, view).unwrap_or_else(|| {
         let is_alone = group.iter().all(|other| other.node == finding.node);
         let is_one_service = group.iter().all(|other| other.service == finding.service);
@@ -34,6 +41,27 @@ pub(super) fn remedy(group: &[&Finding<'_>], view: View) -> String {
         }
         None => remedy,
     }
+}
+
+/// The remedy if all of `group` are at sidecars that are too old for an entry. To change or remove it would take it from the others.
+fn upgrade(group: &[&Finding<'_>]) -> Option<String> {
+    let keys: Option<Vec<_>> = group.iter().map(|finding| unreadable_entry(finding)).collect();
+    let nodes: BTreeSet<_> = group.iter().map(|finding| finding.node).collect();
+    Some(format!(
+        "upgrade the sidecar of {}: a release before 0.6 cannot read `{}`; keep the entry, which holds at the newer sidecars",
+        Vec::from_iter(nodes).join(", "),
+        keys?.first()?
+    ))
+}
+
+/// The entry behind `finding`, if its sidecar is too old for it.
+fn unreadable_entry<'a>(finding: &Finding<'a>) -> Option<&'a String> {
+    finding.observer.unreadable_entries.iter().find(|key| match finding.fact {
+        Fact::Denial(DeniedCaller { barrier: Barrier::SharedRule { name, .. }, .. }) => {
+            key.strip_prefix(RecordKind::Intention.prefix()) == Some(name)
+        }
+        _ => finding.kind == Kind::SharedLeftOut && **key == finding.subject,
+    })
 }
 
 /// The setting that would send the calls of `finding` to endpoints that work.
@@ -279,6 +307,9 @@ fn setting(finding: &Finding<'_>, group: &Failures) -> Option<&'static str> {
             "a backend may be missing; `kubectl describe` shows the conditions of the HTTPRoute or GRPCRoute"
         }
         (Kind::CallsRejected, _) => "correct the route; `outrigger routes ls` shows it",
+        (Kind::CallsUnrouted, _) if group.is_tcp && group.reason == "no_route" => {
+            "start the service, or correct its name; `outrigger members` lists the members"
+        }
         _ if group.reason == "tls_plaintext" => "compare `tls` of the service with what the endpoint speaks",
         _ if group.reason == "http2_unsupported" => {
             "remove `protocol: http2`, or let the endpoint speak HTTP/2"

@@ -106,6 +106,7 @@ impl<'a> Collector<'a> {
             held: held
                 .map(|((kind, subject), (since, _))| (kind.entry().name.into(), subject.clone(), *since))
                 .collect(),
+            unreadable_entries: Vec::new(),
             reported: Vec::new(),
         }
     }
