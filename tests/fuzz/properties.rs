@@ -311,14 +311,9 @@ pub(crate) fn proxy_protocol(bytes: &[u8]) {
 }
 
 /// Parses the first line of a redirected connection: once there is a result, more bytes do not change it. What a
-/// screen admits does not depend on how the bytes are split.
+/// screen passes does not depend on how the bytes are split.
 pub(crate) fn first_line(bytes: &[u8]) {
-    for forbidden in [Forbidden::Requests, Forbidden::Identities] {
-        for bytes in [bytes, &[H2_PREFACE, bytes].concat()] {
-            let mut split = Screen::new(forbidden);
-            assert_eq!(bytes.chunks(1).all(|byte| split.admits(byte)), Screen::new(forbidden).admits(bytes));
-        }
-    }
+    screen(bytes);
     let bytes = &bytes[..bytes.len().min(MAX_LINE_LEN)];
     let is_undecided =
         |result: &FirstLine<'_>| matches!(result, FirstLine::MaybeHttp | FirstLine::MaybeOther);
@@ -328,6 +323,45 @@ pub(crate) fn first_line(bytes: &[u8]) {
     match first {
         Some(first) => assert_eq!(first, whole),
         None => assert!(is_undecided(&whole)),
+    }
+}
+
+/// What a screen has passed has nothing left to rename, and any bytes pass unchanged as a body.
+fn screen(bytes: &[u8]) {
+    const HEAD: &str = "POST / HTTP/1.1\r\nhost: a\r\n";
+    // Longer names must not take trailers over their limit.
+    let bytes = &bytes[..bytes.len().min(8192)];
+    let chunked = format!("{HEAD}transfer-encoding: chunked\r\n\r\n");
+    let upgrade = |to| format!("{HEAD}connection: upgrade\r\nupgrade: {to}\r\n\r\n").into_bytes();
+    let starts: [(&[u8], &[u8]); 9] = [
+        (b"CONNECT a:1 HTTP/1.1\r\n\r\n", b"HTTP/1.1 200"),
+        (b"", b""),
+        (H2_PREFACE, b""),
+        (HEAD.as_bytes(), b""),
+        (chunked.as_bytes(), b""),
+        (&upgrade("websocket"), b"HTTP/1.1 101"),
+        (&upgrade("h2c"), b"HTTP/1.1 101"),
+        (&upgrade("h2c"), b"HTTP/1.1 200"),
+        (&upgrade("h2c"), bytes),
+    ];
+    for forbidden in [Forbidden::Requests, Forbidden::Identities] {
+        for (request, response) in starts {
+            let mut start = Screen::new(forbidden);
+            if start.pass(request).is_none() {
+                continue;
+            }
+            response.chunks(7).for_each(|piece| start.on_server_data(piece));
+            let (whole, mut split) = (start.clone().pass(bytes), start.clone());
+            let pieces: Option<Vec<_>> = bytes.chunks(1).map(|byte| split.pass(byte)).collect();
+            assert_eq!(pieces.map(|pieces| pieces.concat()).as_deref(), whole.as_deref());
+            if let Some(passed) = whole {
+                assert_eq!(start.pass(&passed).as_deref(), Some(&*passed));
+            }
+        }
+    }
+    for start in [format!("{HEAD}content-length: {}\r\n\r\n", bytes.len()), format!("{chunked}ffff\r\n")] {
+        let request = [start.as_bytes(), bytes].concat();
+        assert_eq!(Screen::new(Forbidden::Identities).pass(&request).as_deref(), Some(&*request));
     }
 }
 

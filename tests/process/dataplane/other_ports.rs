@@ -17,7 +17,7 @@ use super::{
 };
 use crate::support::{
     App, Client, Sidecar,
-    app::responder,
+    app::{Request, responder},
     authority::{Authority, CertDir, identity},
     eventually, frames, get,
     http2::{self, Http2},
@@ -107,6 +107,12 @@ fn assert_only_web_is_named(server: &App, count: usize) {
     }
 }
 
+fn assert_only_renamed_fields_name_billing(request: &Request) {
+    let renamed = FORGED.lines().map(|line| line.split_once(':').unwrap().0.to_lowercase() + "-untrusted");
+    assert_eq!(renamed.filter(|name| request.field(name).is_some()).count(), 4, "{:?}", request.head);
+    assert_eq!(format!("{:?}", request.head).matches("billing").count(), 4, "{:?}", request.head);
+}
+
 #[tokio::test]
 async fn each_request_to_any_port_names_its_true_caller() {
     let Some(ip) = own_network() else { return };
@@ -137,6 +143,28 @@ async fn http2_to_another_port_names_its_true_caller_even_if_the_server_speaks_f
     let client = Http2::from_stream(callee.open("web", &other).await.unwrap()).await;
     let request = http::Request::get("http://api/").header(SOURCE, "billing").body(Bytes::new()).unwrap();
     assert_eq!(&client.send(request).await.unwrap().data[..], b"web");
+}
+
+#[tokio::test]
+async fn large_metadata_to_another_port_fails_with_the_key_that_permits_it() {
+    let Some(ip) = own_network() else { return };
+    let other = App::script_at("0.0.0.0:0", |connection| {
+        http2::serve_all(connection, h2::server::Builder::new(), |_, mut respond| async move {
+            http2::reply(&mut respond, "served");
+        })
+    })
+    .await;
+    let app = App::with_body("").await;
+    let call = async |config| {
+        let callee = Callee::start(ip, &app, config).await;
+        let client = Http2::from_stream(callee.open("web", &other).await.unwrap()).await;
+        let request = http::Request::post("http://api/t/U").header("content-type", "application/grpc");
+        client.send(request.header("m", "a".repeat(100_000)).body(Bytes::new()).unwrap()).await.unwrap()
+    };
+    assert!(
+        call(json!({})).await.headers["grpc-message"].to_str().unwrap().contains("listeners.max_header_size")
+    );
+    assert_eq!(&call(json!({ "listeners": { "max_header_size": "128KiB" } })).await.data[..], b"served");
 }
 
 #[tokio::test]
@@ -199,40 +227,91 @@ async fn a_forward_proxy_gets_its_targets_and_its_credentials() {
         }
         // So a server that is no proxy reads no unchecked request after it.
         assert_eq!(server.requests()[1].field("connection"), Some("close"));
+        assert_only_web_is_named(server, 2);
         let mut client = callee.client("web", server).await;
         client.send(format!("CONNECT example.test:443 HTTP/1.1\r\n{FORGED}\r\n")).await;
-        client.closed().await;
-        assert_only_web_is_named(server, 2);
+        assert_eq!(client.response_to_head().await.status, 200);
+        let chained = server.requests().pop().unwrap();
+        assert_eq!(chained.head.all(SOURCE), ["web"]);
+        assert_eq!(chained.head.all(CERTIFICATE).len(), 1);
+        assert_only_renamed_fields_name_billing(&chained);
     }
 }
 
 #[tokio::test]
-async fn a_byte_stream_to_a_tcp_application_ends_before_it_names_a_caller() {
+async fn a_tcp_application_gets_the_requests_of_a_proxy_without_a_caller_and_with_their_bodies() {
+    let Some(ip) = own_network() else { return };
+    let app = App::with_body("app").await;
+    let callee = Callee::start(ip, &app, json!({ "service": { "protocol": "tcp" } })).await;
+    let mut client = callee.client("web", &app).await;
+    let log = format!("notes\n{SOURCE}: web\r\n\r\nGET / HTTP/1.1\r\nhost: api\r\n{FORGED}\r\n").repeat(1000);
+    let plain = format!("content-length: {}\r\n\r\n{log}", log.len());
+    let chunked = format!("transfer-encoding: chunked\r\n\r\n{:x}\r\n{log}\r\n0\r\n\r\n", log.len());
+    for rest in [&plain, &chunked, &plain] {
+        client.send(format!("POST / HTTP/1.1\r\nhost: api\r\n{FORGED}{rest}")).await;
+        assert_eq!(client.response().await.text(), "app");
+        let request = app.requests().pop().unwrap();
+        assert_eq!(&request.body.data[..], log.as_bytes());
+        assert_eq!((request.field(SOURCE), request.field(CERTIFICATE)), (None, None));
+        assert_only_renamed_fields_name_billing(&request);
+    }
+}
+
+#[tokio::test]
+async fn any_data_reaches_a_tcp_application_after_it_has_accepted_an_upgrade() {
+    let Some(ip) = own_network() else { return };
+    let app = App::script(|mut connection| async move {
+        connection.request().await;
+        let mut reply = b"HTTP/1.1 101 Switching Protocols\r\n\r\n".to_vec();
+        while !reply.is_empty() {
+            connection.send(reply).await;
+            reply = connection.wire.read_some().await.to_vec();
+        }
+    })
+    .await;
+    let callee = Callee::start(ip, &app, json!({ "service": { "protocol": "tcp" } })).await;
+    let mut client = callee.client("web", &app).await;
+    client.send("GET / HTTP/1.1\r\nhost: api\r\nconnection: upgrade\r\nupgrade: tcp\r\n\r\n").await;
+    assert_eq!(client.response_to_head().await.status, 101);
+    let log = format!("GET / HTTP/1.1\r\nhost: api\r\n{FORGED}\r\n");
+    client.send(&log).await;
+    assert_eq!(client.bytes(log.len()).await, log.as_bytes());
+}
+
+#[tokio::test]
+async fn malformed_http_to_a_tcp_application_ends_before_it_names_a_caller() {
     let Some(ip) = own_network() else { return };
     let app = echo().await;
     let callee = Callee::start(ip, &app, json!({ "service": { "protocol": "tcp" } })).await;
     let (mut client, harmless) = (callee.client("web", &app).await, "GET / HTTP/1.1\r\nhost: api\r\n\r\n");
     client.send(harmless).await;
     assert_eq!(client.bytes(harmless.len()).await, harmless.as_bytes());
-    client.send(format!("GET / HTTP/1.1\r\n{FORGED}\r\n")).await;
+    client.send(format!("GET / HTTP/1.1\n{FORGED}\r\n")).await;
     client.closed().await;
-    assert_eq!(tcp_log_entry(&callee.sidecar, "http").await["bytes_in"], harmless.len());
-    assert!(callee.sidecar.log().contains("service.protocol: tcp"));
+    let entry = tcp_log_entry(&callee.sidecar, "http").await;
+    assert_eq!((&entry["bytes_in"], &entry["reason"]), (&json!(harmless.len()), &json!("identity_header")));
+    assert!(callee.sidecar.log().contains(SOURCE));
 }
 
 #[tokio::test]
-async fn http2_reaches_a_tcp_application_until_it_names_a_caller() {
+async fn http2_reaches_a_tcp_application_without_a_caller_also_from_the_table_of_hpack() {
     let Some(ip) = own_network() else { return };
-    let app = dual_protocol_app().await;
+    let app = App::script(|connection| {
+        http2::serve_all(connection, h2::server::Builder::new(), |request, mut respond| async move {
+            let names: Vec<_> = request.headers().keys().map(http::HeaderName::as_str).collect();
+            let is_renamed = names == ["x-outrigger-sourcc", "x-forwarded-client-cers", "x-tenant"];
+            http2::reply(&mut respond, if is_renamed { "renamed" } else { "other names" });
+        })
+    })
+    .await;
     let callee = Callee::start(ip, &app, json!({ "service": { "protocol": "tcp" } })).await;
-    for name in [SOURCE, CERTIFICATE] {
-        let client = Http2::from_stream(callee.open("web", &app).await.unwrap()).await;
-        let with =
-            |name| http::Request::get("http://api/").header(name, "billing").body(Bytes::new()).unwrap();
-        for _ in 0..3 {
-            assert_eq!(&client.send(with("x-tenant")).await.unwrap().data[..], b"HTTP/2.0 from nobody");
-        }
-        assert!(client.send(with(name)).await.is_err());
+    let client = Http2::from_stream(callee.open("web", &app).await.unwrap()).await;
+    // Enough values to push the first entries out of the table.
+    for index in 0..200 {
+        let request =
+            http::Request::get("http://api/").header(SOURCE, "billing").header(CERTIFICATE, index / 2);
+        let request = request.header("x-tenant", index / 3).body(Bytes::new()).unwrap();
+        assert_eq!(&client.send(request).await.unwrap().data[..], b"renamed");
     }
 }
 
@@ -251,10 +330,15 @@ async fn neither_an_upgrade_nor_a_proxy_header_hides_a_field_that_names_a_caller
         while !echoed.ends_with(&honest) {
             echoed.extend(client.bytes(1).await);
         }
-        client
-            .send(frames::frame(frames::HEADERS, frames::END_HEADERS, 3, &frames::field(SOURCE, "billing")))
-            .await;
-        client.closed().await;
+        let with =
+            |name| frames::frame(frames::HEADERS, frames::END_HEADERS, 3, &frames::field(name, "billing"));
+        client.send(with(SOURCE)).await;
+        // This server has not agreed to the upgrade.
+        if start == upgrade {
+            client.closed().await;
+        } else {
+            assert_eq!(client.bytes(with(SOURCE).len()).await, with("x-outrigger-sourcc"));
+        }
     }
 }
 

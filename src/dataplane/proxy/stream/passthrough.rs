@@ -15,7 +15,7 @@ pub(crate) use self::{
     first_bytes::{FirstBytes, sniff},
     forwarded::serve_forwarded,
 };
-use super::tcp::{FirstSender, Flow, HttpFilter, RelayError, first_sender, relay, screen::Screen};
+use super::tcp::{FirstSender, Flow, HttpFilter, RelayError, first_sender, relay, report, screen::Screen};
 use super::{observed, routed_service};
 use crate::{
     context::{
@@ -456,7 +456,8 @@ async fn relay_until(
     let clock = &record.worker.clock;
     let _stream = record.worker.clients.enter_stream(record.ends().direction);
     let flows = (&mut record.up, &mut record.down);
-    let mut filtered = HttpFilter { stream: &mut client, screen, was_http: false, is_used: &Cell::default() };
+    let is_used = Cell::default();
+    let mut filtered = HttpFilter::new(&mut client, screen, &is_used);
     let copied = tokio::select! {
         copied = relay(&mut filtered, &mut upstream, flows, limits.tcp_idle_timeout, clock) => Some(copied),
         () = drain.reached(Phase::Stopped) => None,
@@ -468,7 +469,9 @@ async fn relay_until(
     match &copied {
         Some(Ok(())) => record.result = Some(TcpResult::Closed),
         Some(Err(RelayError::Idle)) => record.result = Some(TcpResult::Idle),
-        Some(Err(RelayError::Client(_))) if filtered.was_http => record.result = Some(TcpResult::Http),
+        Some(Err(RelayError::Client(_))) if filtered.found.is_some() => {
+            (record.result, record.reason) = (Some(TcpResult::Http), filtered.found.map_or("", report));
+        }
         Some(Err(RelayError::Client(_))) => record.result = Some(TcpResult::DownstreamReset),
         Some(Err(RelayError::Endpoint(_))) => record.result = Some(TcpResult::UpstreamReset),
         None => {}

@@ -97,6 +97,16 @@ impl ChunkScanner {
         Ok(Progress { consumed: offset, done: matches!(self.state, State::Done) })
     }
 
+    /// The number of next bytes that are known to be data of a chunk.
+    pub(crate) fn data_left(&self) -> u64 {
+        if let State::Data { remaining } = self.state { remaining } else { 0 }
+    }
+
+    /// Whether the next byte belongs to a trailer field, or to the empty line after them.
+    pub(crate) fn is_in_trailers(&self) -> bool {
+        matches!(self.state, State::LineStart | State::Name(_) | State::Value | State::ValueLf | State::EndLf)
+    }
+
     /// Consumes at least one byte of `bytes`, which must not be empty. Returns the number.
     fn step(&mut self, bytes: &[u8]) -> Result<usize, Reject> {
         match self.state {

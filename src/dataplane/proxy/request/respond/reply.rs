@@ -244,6 +244,9 @@ fn grpc_error(reason: &Reason) -> Response<Option<Bytes>> {
     headers.insert(GRPC_STATUS, HeaderValue::from_static(grpc_status(reason.status)));
     let message = match reason.details {
         Some(details @ (HTTP2_UNSUPPORTED | UNKNOWN_SERVICE | OUTSIDE_MESH)) => details,
+        _ if reason.status == StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => {
+            "the metadata is larger than listeners.max_header_size, or than the server accepts"
+        }
         _ => reason.flag.as_str(),
     };
     headers.insert(GRPC_MESSAGE, HeaderValue::from_static(message));

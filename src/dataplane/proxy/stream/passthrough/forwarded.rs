@@ -11,7 +11,7 @@ use crate::{
         sweeper::ConnectionPermission,
     },
     stream::tcp::{
-        Opening, RelayError, Start,
+        Opening, RelayError, Start, report,
         screen::{Forbidden, Screen},
     },
     upstream::{
@@ -92,6 +92,7 @@ pub(crate) async fn serve_forwarded(
                 relay_until(limits, (client, upstream), Some(screen), &mut record, denied).await;
                 return None;
             }
+            record.reason = report(screen.forbidden());
             TcpResult::Http
         }
         (Err(result @ (TcpResult::Idle | TcpResult::Closed)), _) | (Err(result), None) => result,

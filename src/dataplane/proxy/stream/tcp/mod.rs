@@ -13,7 +13,7 @@ mod relay;
 pub(crate) mod session;
 
 pub(crate) use detect::{DetectedProtocol, FirstSender, clear_readiness, detect, first_sender, peek_more};
-pub(crate) use filter::HttpFilter;
+pub(crate) use filter::{HttpFilter, report};
 pub(crate) use opening::{Opening, Start};
 pub(crate) use relay::{Flow, RelayError, relay};
 pub(crate) use session::{ConnectFailure, connect};

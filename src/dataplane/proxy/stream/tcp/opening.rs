@@ -82,15 +82,16 @@ impl Opening {
 
     /// Prepares to forward the connection as bytes. Returns whether `screen` admits those that the client has sent.
     pub(crate) fn pass(&mut self, screen: &mut Screen, caller: Option<&Caller>) -> bool {
-        if self.start() != Start::Tunnel {
-            if self.client.is_empty() && !self.server.is_empty() {
-                screen.on_server_data();
-            }
-            return screen.admits(&self.client);
+        let is_tunnel = self.start() == Start::Tunnel;
+        if is_tunnel {
+            *screen = Screen::new(Forbidden::Identities);
+        } else if self.client.is_empty() && !self.server.is_empty() {
+            screen.on_server_data(&self.server);
         }
-        *screen = Screen::new(Forbidden::Identities);
-        if !screen.admits(&self.client) {
-            return false;
+        let Some(passed) = screen.pass(&self.client) else { return false };
+        self.client = passed.into_owned();
+        if !is_tunnel {
+            return true;
         }
         // A server that opens no tunnel must not take what follows for more requests (RFC 9112 §9.6).
         let mut fields = b"Connection: close\r\n".to_vec();

@@ -9,7 +9,7 @@ use tokio::{net::TcpStream, sync::Notify};
 
 use super::{
     detect::{DetectedProtocol, FirstSender, detect, first_sender},
-    filter::HttpFilter,
+    filter::{self, HttpFilter},
     opening::{Opening, Start},
     relay::{Flow, RelayError, relay},
     screen::{Forbidden, Screen},
@@ -311,7 +311,7 @@ async fn copy(
             biased;
             read = tokio::time::timeout(arrival.idle_timeout, reading) => match read.unwrap_or(Err(RelayError::Idle)) {
                 Ok(opening) => opening,
-                Err(error) => return Some(result_of(Err(error), false, record)),
+                Err(error) => return Some(result_of(Err(error), None, record)),
             },
             () = worker.wait_to_close_unused(arrival.direction) => return Some(TcpResult::Closed),
             () = wait_until_denied(worker, generation, &arrival) => return Some(TcpResult::Denied),
@@ -323,6 +323,7 @@ async fn copy(
             return None;
         }
         if !opening.pass(screen, arrival.caller) {
+            record.reason = filter::report(screen.forbidden());
             return Some(TcpResult::Http);
         }
         record.up.prepend(&opening.client);
@@ -330,7 +331,7 @@ async fn copy(
         is_used.set(true);
     }
     let flows = (&mut record.up, &mut record.down);
-    let mut filtered = HttpFilter { stream: &mut client, screen, was_http: false, is_used: &is_used };
+    let mut filtered = HttpFilter::new(&mut client, screen, &is_used);
     let copied = tokio::select! {
         biased;
         copied = relay(&mut filtered, &mut endpoint, flows, arrival.idle_timeout, &worker.clock) => copied,
@@ -339,7 +340,7 @@ async fn copy(
         () = wait_until_denied(worker, generation, &arrival) => return Some(TcpResult::Denied),
     };
     drop(endpoint);
-    Some(result_of(copied, filtered.was_http, record))
+    Some(result_of(copied, filtered.found, record))
 }
 
 /// Takes a slot if `cluster` is the local application and has a limit. A sidecar that waits for the result of the connection is
@@ -376,13 +377,14 @@ async fn take_slot(
 }
 
 /// Returns how a connection has ended whose relay has returned `copied`.
-fn result_of(copied: Result<(), RelayError>, was_http: bool, record: &mut Record<'_>) -> TcpResult {
+fn result_of(copied: Result<(), RelayError>, found: Option<Forbidden>, record: &mut Record<'_>) -> TcpResult {
     let peer = record.arrival.origin.source;
     match copied {
         Ok(()) => TcpResult::Closed,
         Err(RelayError::Idle) => TcpResult::Idle,
         Err(error) if error.is_reset_after_close(&record.up, &record.down) => TcpResult::ResetAfterEnd,
-        Err(RelayError::Client(_)) if was_http => {
+        Err(RelayError::Client(_)) if found.is_some() => {
+            record.reason = found.map_or("", filter::report);
             tracing::debug!(%peer, "connection rejected: HTTP must not be forwarded to this application as TCP bytes");
             TcpResult::Http
         }

@@ -35,9 +35,8 @@ impl Failures {
             }
             "fault_injected" | "direct_response" | "rewrite" | "not_found" => (CallsRejected, Topic::Route),
             "no_route" | "unknown_host" => (CallsUnrouted, Topic::Route),
-            "http" | "http_only" | "bad_answer" | "http2_unsupported" | "tls_plaintext" => {
-                (ProtocolMismatch, Topic::Endpoints)
-            }
+            "http" | "identity_header" | "http_only" | "bad_answer" | "http2_unsupported"
+            | "tls_plaintext" => (ProtocolMismatch, Topic::Endpoints),
             reason if reason.starts_with("token_") => (CallsRejected, Topic::Token),
             _ => return None,
         })

@@ -344,6 +344,11 @@ commands that look like HTTP:
   is: warning protocol-mismatch
   says: ["`protocol: tcp`"]
 
+a header that names a caller after malformed HTTP:
+  seen: { failures: [{ is_inbound: true, is_tcp: true, peer: nginx, reason: identity_header, count: 1, total: 1 }] }
+  is: warning protocol-mismatch
+  says: ["`x-outrigger-source`", "leave out"]
+
 an ejected endpoint:
   seen: { calls: [{ service: pay, endpoint_count: 2, endpoints: [{ node: pay-1, outage: [ejected, {}] }] }] }
   is: warning endpoints-out

@@ -258,6 +258,9 @@ pub(super) fn failures(finding: &Finding<'_>, group: &Failures) -> String {
         ("http", _) => {
             format!("{calls} had to be cut: what looks like HTTP must not bypass the checks of requests")
         }
+        ("identity_header", _) => {
+            format!("{calls} had to be cut at the header `x-outrigger-source` or `x-forwarded-client-cert`")
+        }
         ("bad_answer", _) => format!("{calls} got a response that is not HTTP"),
         ("http2_unsupported", _) => format!("{calls} needed HTTP/2, which the endpoint does not speak"),
         ("tls_plaintext", _) => format!("{calls} used TLS, and the endpoint answered in plaintext"),

@@ -310,6 +310,9 @@ fn setting(finding: &Finding<'_>, group: &Failures) -> Option<&'static str> {
         (Kind::CallsUnrouted, _) if group.is_tcp && group.reason == "no_route" => {
             "start the service, or correct its name; `outrigger members` lists the members"
         }
+        _ if group.reason == "identity_header" => {
+            "let the caller leave out these headers; the sidecar cannot rename them after malformed HTTP or an upgrade"
+        }
         _ if group.reason == "tls_plaintext" => "compare `tls` of the service with what the endpoint speaks",
         _ if group.reason == "http2_unsupported" => {
             "remove `protocol: http2`, or let the endpoint speak HTTP/2"

@@ -1,7 +1,7 @@
-//! Finds a field that names a caller in the frames of an HTTP/2 client. It needs no table of HPACK: a name gets there only after it
+//! Renames a field that names a caller in the frames of an HTTP/2 client. It needs no table of HPACK: a name gets there only after it
 //! was written out. Whatever else is wrong with the frames is left to the server. Pure.
 
-use super::name::Name;
+use super::name::{Name, Rename};
 
 /// RFC 9113 §4.1, §4.2 and §6.
 const HEAD_LEN: usize = 9;
@@ -29,6 +29,8 @@ pub(super) struct Frames {
     field: Field,
     /// Whether a server may go on after the first frame; `None` before its head is complete.
     is_plausible: Option<bool>,
+    /// Whether the bytes are known to be frames, and no data of a user.
+    is_certain: bool,
 }
 
 /// Position in a field block (RFC 7541 §6).
@@ -64,9 +66,9 @@ struct Huffman {
 }
 
 impl Frames {
-    /// For a preface at the start of a connection, which is no accident.
+    /// For a preface at the start of a connection or directly after a 101, which is no accident.
     pub(super) fn certain() -> Self {
-        Self { is_plausible: Some(true), ..Self::default() }
+        Self { is_plausible: Some(true), is_certain: true, ..Self::default() }
     }
 
     /// False if every server would have closed the connection, so that the preface was only a part of other data.
@@ -74,18 +76,26 @@ impl Frames {
         self.is_plausible != Some(false)
     }
 
-    /// Whether the next `bytes` are free of such a field. Must not be called again after false.
-    pub(super) fn admits(&mut self, mut bytes: &[u8]) -> bool {
-        while let (true, [byte, ..]) = (self.is_plausible(), bytes) {
-            let read =
-                if self.position < HEAD_LEN { Some(self.read_head(*byte)) } else { self.read_payload(bytes) };
-            let Some(count) = read else { return false };
+    /// Reports each change with its position in `all`. `None` if there is such a field that it cannot rename; it must not be called
+    /// again then.
+    pub(super) fn read(&mut self, all: &[u8], rename: &mut impl FnMut(usize, Rename)) -> Option<()> {
+        let mut bytes = all;
+        while let (true, &[byte, ..]) = (self.is_plausible(), bytes) {
+            let mut first = byte;
+            let count = if self.position < HEAD_LEN {
+                self.read_head(byte)
+            } else {
+                self.read_payload(&mut first, bytes.len())?
+            };
+            if first != byte {
+                self.is_certain.then(|| rename(all.len() - bytes.len(), Rename::Replace(first)))?;
+            }
             (self.position, bytes) = (self.position + count, &bytes[count..]);
             if self.position == HEAD_LEN + self.length() {
                 (self.position, self.padding) = (0, 0);
             }
         }
-        true
+        Some(())
     }
 
     fn length(&self) -> usize {
@@ -106,28 +116,29 @@ impl Frames {
         1
     }
 
-    /// Returns how many of `bytes` it has read; `None` at the end of a forbidden name.
-    fn read_payload(&mut self, bytes: &[u8]) -> Option<usize> {
+    /// Returns how many of the `available` bytes it has read. Treats the `first` of them as [`Field::after`] does.
+    fn read_payload(&mut self, first: &mut u8, available: usize) -> Option<usize> {
         let (offset, flags) = (self.position - HEAD_LEN, self.head[4]);
         let left = self.length() - offset;
         let (is_padded, before_fields) = match self.head[3] {
             HEADERS => (flags & PADDED != 0, if flags & PRIORITY == 0 { 0 } else { 5 }),
             PUSH_PROMISE => (flags & PADDED != 0, 4),
             CONTINUATION => (false, 0),
-            _ => return Some(left.min(bytes.len())),
+            _ => return Some(left.min(available)),
         };
         if is_padded && offset == 0 {
-            self.padding = bytes[0].into();
+            self.padding = (*first).into();
         } else if offset >= before_fields + usize::from(is_padded) && left > self.padding {
-            self.field = self.field.after(bytes[0])?;
+            self.field = self.field.after(first)?;
         }
         Some(1)
     }
 }
 
 impl Field {
-    /// `None` at the end of a forbidden name.
-    fn after(self, byte: u8) -> Option<Self> {
+    /// Changes `next` if it ends a name of a caller. `None` if that is not possible.
+    fn after(self, next: &mut u8) -> Option<Self> {
+        let byte = *next;
         Some(match self {
             Self::Start => match byte {
                 0x80.. => Meaning::Complete.begin(byte & 0x7f, 0x7f),
@@ -148,12 +159,18 @@ impl Field {
                 Meaning::NameLength((byte >= 0x80).then(Huffman::default)).begin(byte & 0x7f, 0x7f)
             }
             Self::Name(left, mut code, mut name) => {
-                match &mut code {
-                    Some(code) => code.decode(byte, &mut name),
-                    None => name.push(byte),
-                }
+                // In the Huffman code, `e` and `c` differ only in their last bit, as do `t` and `s`. Plain names get the same letters.
+                let renamed = if let Some(code) = &mut code {
+                    code.decode(byte, &mut name).map(|last_bit| byte ^ last_bit)
+                } else {
+                    name.push(byte);
+                    Some(if byte.eq_ignore_ascii_case(&b'e') { b'c' } else { b's' })
+                };
                 match left {
-                    1 if name.names_caller() => return None,
+                    1 if name.names_caller() => {
+                        *next = renamed?;
+                        Self::BeforeValue
+                    }
                     1 => Self::BeforeValue,
                     _ => Self::Name(left - 1, code, name),
                 }
@@ -182,8 +199,9 @@ impl Meaning {
 }
 
 impl Huffman {
-    /// The code is complete, so each sequence of 30 bits ends one.
-    fn decode(&mut self, byte: u8, name: &mut Name) {
+    /// The code is complete, so each sequence of 30 bits ends one. Returns the last bit of `byte` that ends one, as a mask.
+    fn decode(&mut self, byte: u8, name: &mut Name) -> Option<u8> {
+        let mut last_bit = None;
         for place in (0..8).rev() {
             let count = usize::from(CODES[self.bits]);
             let distance = self.distance * 2 + usize::from(byte >> place & 1);
@@ -191,9 +209,11 @@ impl Huffman {
                 Some(distance) => Self { bits: self.bits + 1, shorter: self.shorter + count, distance },
                 None => {
                     name.push(SYMBOLS.get(self.shorter + distance).copied().unwrap_or(b'-'));
+                    last_bit = Some(1 << place);
                     Self::default()
                 }
             };
         }
+        last_bit
     }
 }
