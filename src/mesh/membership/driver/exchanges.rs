@@ -92,7 +92,7 @@ impl Driver {
                     }
                 }
                 Step::Missed(reason) => {
-                    tracing::debug!(%reason, "gossip state exchange with a member failed")
+                    tracing::debug!(%reason, "gossip state exchange with a member failed");
                 }
             }
         }
