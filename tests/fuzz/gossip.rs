@@ -225,6 +225,7 @@ pub(crate) fn gossip_message(input: &[u8]) {
             | SyncRequest::Twin(_)
             | SyncRequest::Relay(_)
             | SyncRequest::Vouch(_)
+            | SyncRequest::VouchAt(..)
             | SyncRequest::OpenQueries
             | SyncRequest::Query { .. },
         )

@@ -541,7 +541,7 @@ impl Mesh {
                     }
                 }
                 // As where TCP is blocked, so that these tests show what probes alone achieve.
-                Output::Call(_) | Output::AskServers(_) => {}
+                Output::Call(_) | Output::AskServers(..) => {}
                 Output::Event(event) => self.events.push(LoggedEvent { at: self.now, node, event }),
             }
         }

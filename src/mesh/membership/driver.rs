@@ -262,7 +262,7 @@ impl Driver {
                 _ if self.twins.is_copy() => {}
                 Output::Send { to, packet } => self.send_packet(&packet, to),
                 Output::Call(call) => self.start_call(call),
-                Output::AskServers(id) => self.ask_servers(id),
+                Output::AskServers(id, ip) => self.ask_servers(id, ip),
                 Output::Event(event) => {
                     has_changed |= matches!(event, Event::Member { .. } | Event::Fact { .. });
                     self.dirty |= !matches!(event, Event::ProbeAcked(_)) || self.shows_failed_probes();

@@ -23,7 +23,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// What a sidecar wants from another.
 pub(super) enum Task {
     Call(Call),
-    AskServers(MemberId),
+    AskServers(MemberId, IpAddr),
     State(SocketAddr, Route, Arc<Offer>),
     Record(SocketAddr),
     Compare(SocketAddr, Twin),
@@ -43,7 +43,7 @@ impl World {
     /// Returns false if `task` has no result yet, after it has `waited`.
     pub(super) fn finish(&mut self, at: usize, task: &Task, waited: Duration) -> bool {
         let (address, route, limit) = match task {
-            Task::AskServers(id) => return self.ask_servers(at, *id, waited),
+            Task::AskServers(id, ip) => return self.ask_servers(at, (*id, *ip), waited),
             Task::Call(call) => (call.address, call.route, call.limit),
             Task::State(address, route, _) => (*address, *route, CONNECT_TIMEOUT),
             Task::Record(address) | Task::Compare(address, _) => (*address, Route::Direct, CONNECT_TIMEOUT),
@@ -72,7 +72,7 @@ impl World {
                 self.process(at).twins.end_comparison();
                 link.into_iter().for_each(|(other, _)| self.meet(at, other, (*own, address)));
             }
-            Task::AskServers(_) => {}
+            Task::AskServers(..) => {}
         }
         true
     }
@@ -111,15 +111,15 @@ impl World {
         Some(Err(failure("no answer".to_owned())))
     }
 
-    fn ask_servers(&mut self, at: usize, id: MemberId, waited: Duration) -> bool {
+    fn ask_servers(&mut self, at: usize, (id, ip): (MemberId, IpAddr), waited: Duration) -> bool {
         let (servers, now): (Vec<usize>, _) = (self.servers_of(at).collect(), self.now);
-        let word = match servers.iter().find_map(|server| self.machine(*server).vouch_for(id)) {
-            Some(info) => Word::Met(Box::new(info)),
-            None if at < SERVERS || !servers.is_empty() => Word::NotMet,
-            None if waited < CONNECT_TIMEOUT => return false,
-            None => Word::Missing,
-        };
-        self.machine(at).take_word(id, word, now);
+        let own = if at < SERVERS { Word::NotMet } else { Word::Missing };
+        let word =
+            servers.iter().fold(own, |word, one| word.and(self.machine(*one).vouch_for(id, Some(ip)), ip));
+        if matches!(word, Word::Missing) && waited < CONNECT_TIMEOUT {
+            return false;
+        }
+        self.machine(at).take_word(id, ip, &word, now);
         true
     }
 

@@ -335,6 +335,11 @@ fn no_strict_member_gets_plaintext_nobody_takes_its_place_and_all_recover() {
 }
 
 #[test]
+fn a_server_that_has_met_the_thief_of_an_id_first_does_not_open_the_address_of_its_owner() {
+    assert_eq!(tell(97, None), Ok(()));
+}
+
+#[test]
 fn planted_faults_are_found() {
     for (planted, problem) in [
         (Planted::DropsTheDead, "plaintext"),

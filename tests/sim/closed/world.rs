@@ -333,7 +333,7 @@ impl World {
                 _ if self.process(at).twins.is_copy() => {}
                 Output::Send { to, packet } => self.send(at, to, packet),
                 Output::Call(call) => tasks.push(Task::Call(call)),
-                Output::AskServers(id) => tasks.push(Task::AskServers(id)),
+                Output::AskServers(id, ip) => tasks.push(Task::AskServers(id, ip)),
                 Output::Event(Event::DuplicateId(address)) => self.compare(at, address),
                 Output::Event(_) => {}
             }

@@ -253,8 +253,8 @@ impl Addresses {
     }
 
     /// Decides what can be decided about a called member without its answer. `has_failed` is whether its last check has. Returns
-    /// the state for which the word of the servers is needed, if any; a pending one before others.
-    pub(super) fn settle(&mut self, id: MemberId, has_failed: bool) -> Option<Hold> {
+    /// the address for which the word of the servers is needed most, if any, with its state.
+    pub(super) fn settle(&mut self, id: MemberId, has_failed: bool) -> Option<(Hold, IpAddr)> {
         let is_silent = |holding: &Holding| has_failed || holding.whereabouts != Whereabouts::Here;
         if self.of(id).any(|holding| holding.hold == Hold::Heard && is_silent(holding)) {
             self.change(id, |holding| {
@@ -270,28 +270,31 @@ impl Addresses {
             Hold::Refuted | Hold::Unproved => has_failed && holding.whereabouts == Whereabouts::Here,
             Hold::Heard | Hold::Proved => false,
         };
-        self.of(id).filter(is_open_question).map(|holding| holding.hold).max_by_key(|hold| hold.is_pending())
+        self.of(id)
+            .filter(is_open_question)
+            .map(|holding| (holding.hold, holding.address.ip()))
+            .max_by_key(|(hold, _)| (hold.is_pending(), *hold == Hold::Undecided))
     }
 
-    /// Takes the word of a server that has met `id` at `address` with these `facts`, or of all that none has.
-    pub(super) fn take_word(&mut self, id: MemberId, met: Option<(SocketAddr, &Facts)>) {
-        self.change(id, |holding| match (holding.hold, met) {
-            (Hold::Proved, _) => {}
-            (_, Some((address, facts))) if address.ip() == holding.address.ip() => {
+    /// Takes the word of a server that has met `id` at `address` with these `facts`.
+    pub(super) fn take_vouched(&mut self, id: MemberId, address: SocketAddr, facts: &Facts) {
+        self.change(id, |holding| {
+            if holding.hold != Hold::Proved && holding.address.ip() == address.ip() {
                 holding.describe(address, &Arc::new(facts.clone()));
                 holding.hold = Hold::Proved;
             }
-            (Hold::Announced | Hold::Undecided, _) => holding.hold = Hold::Refuted,
-            (Hold::Heard | Hold::Unproved | Hold::Refuted, _) => {}
         });
     }
 
-    /// Notes that no server has answered a question about `id`.
-    pub(super) fn miss_word(&mut self, id: MemberId) {
+    /// Ends a question to the servers about `id` at `ip` with `verdict`, unless something better is known by now.
+    pub(super) fn decide(&mut self, id: MemberId, ip: IpAddr, verdict: Hold) {
         self.change(id, |holding| {
-            if holding.hold == Hold::Announced {
-                holding.hold = if holding.is_kept() { Hold::Undecided } else { Hold::Refuted };
-            }
+            holding.hold = match (holding.hold, verdict) {
+                (hold, _) if holding.address.ip() != ip => hold,
+                (Hold::Announced, Hold::Undecided) if !holding.is_kept() => Hold::Refuted,
+                (Hold::Announced | Hold::Undecided, _) | (Hold::Refuted, Hold::Unproved) => verdict,
+                (hold, _) => hold,
+            };
         });
     }
 

@@ -1,7 +1,7 @@
 //! Messages between members on TCP connections, apart from gossip: identity, full state, changes of the keyring, queries.
 //! `connection.rs` encrypts and transfers them.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -61,6 +61,8 @@ pub enum SyncRequest {
     Relay(SocketAddr),
     /// Asks what this member has proved at its address. The response is a `Hello` with that.
     Vouch(MemberId),
+    /// The same, about this address. The response is `Done` if only a later one with that ID was met there. Unknown to release 0.5.
+    VouchAt(MemberId, IpAddr),
 }
 
 impl SyncRequest {
@@ -78,7 +80,8 @@ impl SyncRequest {
             | Self::Remove(..)
             | Self::Twin(_)
             | Self::Relay(_)
-            | Self::Vouch(_) => None,
+            | Self::Vouch(_)
+            | Self::VouchAt(..) => None,
         }
     }
 }

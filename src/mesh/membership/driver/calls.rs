@@ -1,6 +1,10 @@
 //! Makes the connections that the machine asks for, and gives it their results.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::{sleep, timeout};
@@ -12,8 +16,11 @@ use super::{
 };
 use crate::{
     MemberId,
-    connection::{CallError, MemberConnector, SyncRequest},
-    core::machine::{Answer, Call, Failure, Purpose, Route, Word},
+    connection::{CallError, MemberConnector, SyncReply, SyncRequest},
+    core::{
+        encryption::Keyring,
+        machine::{Answer, Call, Failure, Purpose, Route, Word},
+    },
 };
 use outrigger_identity::TlsRefusal;
 use outrigger_rt::{clock, random};
@@ -87,30 +94,27 @@ impl Driver {
         Ok(())
     }
 
-    /// Asks all servers of the record of trust where they have met `id`.
-    pub(super) fn ask_servers(&mut self, id: MemberId) {
+    /// Asks all servers of the record of trust whether they have met `id` at `ip`.
+    pub(super) fn ask_servers(&mut self, id: MemberId, ip: IpAddr) {
         let (servers, connector, keyring) =
             (self.contacts().recorded_servers, self.connector.clone(), self.keyring.clone());
         // A server knows itself what a server knows.
         let is_known = servers.is_empty() || self.machine.own_record().facts.is_server();
         self.tasks.spawn(async move {
-            let request = SyncRequest::Vouch(id);
-            let ask = |server| call_member(&connector, server, &request, None, &keyring, VOUCH_TIMEOUT);
+            let ask = |server| timeout(VOUCH_TIMEOUT, ask_server(&connector, server, (id, ip), &keyring));
             let mut answers: FuturesUnordered<_> = servers.into_iter().map(ask).collect();
             let mut word = if is_known { Word::NotMet } else { Word::Missing };
-            while let Some(answer) = answers.next().await {
-                match answer {
-                    Ok(response) => return TaskResult::Vouched(id, Word::Met(Box::new(response.info))),
-                    Err(CallError::Refused(_)) => word = Word::NotMet,
-                    Err(_) => {}
-                }
+            while !word.confirms(ip)
+                && let Some(answer) = answers.next().await
+            {
+                word = word.and(answer.unwrap_or(Word::Missing), ip);
             }
-            TaskResult::Vouched(id, word)
+            TaskResult::Vouched(id, ip, word)
         });
     }
 
-    pub(super) fn finish_question(&mut self, id: MemberId, word: Word) {
-        self.machine.take_word(id, word, clock::now());
+    pub(super) fn finish_question(&mut self, id: MemberId, ip: IpAddr, word: &Word) {
+        self.machine.take_word(id, ip, word, clock::now());
         self.dirty = true;
         self.publish_if_awaited();
     }
@@ -125,6 +129,25 @@ impl Driver {
         self.journal.metrics.record_message(GossipKind::PushPull, GossipSide::Received, bytes.1);
         Ok(Answer { info, service, peer: address.map(|address| address.ip()) })
     }
+}
+
+async fn ask_server(
+    connector: &MemberConnector,
+    server: SocketAddr,
+    (id, ip): (MemberId, IpAddr),
+    keyring: &Keyring,
+) -> Word {
+    // Release 0.5 closes the connection after the first form.
+    for request in [SyncRequest::VouchAt(id, ip), SyncRequest::Vouch(id)] {
+        let Ok(mut session) = connector.connect(server).await else { break };
+        match session.request(&request, keyring).await {
+            Ok(SyncReply::Hello(info)) => return Word::Met(Box::new(info)),
+            Ok(SyncReply::Done) => return Word::Contested,
+            Err(CallError::Refused(_)) => return Word::NotMet,
+            Ok(_) | Err(_) => {}
+        }
+    }
+    Word::Missing
 }
 
 /// A member closes the connections that are above its limit.

@@ -17,7 +17,7 @@ use crate::{
     connection::{CallError, MAX_REQUESTS, MemberConnector, SESSION_TIMEOUT, SyncReply, SyncRequest},
     core::{
         encryption::{DropReason, Keyring},
-        machine::{Answer, Refusal},
+        machine::{Answer, Refusal, Word},
         names::Certified,
         packet::MAX_MEMBERS,
         twins::{Gate, Twins},
@@ -125,12 +125,8 @@ impl Driver {
             SyncRequest::OpenQueries | SyncRequest::Relay(_) | SyncRequest::Query { .. } => {
                 return Ok(SyncReply::Refused("the connection is not open for queries".to_owned()));
             }
-            SyncRequest::Vouch(id) => {
-                return Ok(self
-                    .machine
-                    .vouch_for(id)
-                    .map_or_else(|| SyncReply::Refused("it was not met".to_owned()), SyncReply::Hello));
-            }
+            SyncRequest::Vouch(id) => return Ok(reply_with(self.machine.vouch_for(id, None))),
+            SyncRequest::VouchAt(id, at) => return Ok(reply_with(self.machine.vouch_for(id, Some(at)))),
             SyncRequest::Keyring(change) => self.apply_key_change(change, &sender()).map_err(refused)?,
             SyncRequest::SignedKeyring(signed) => {
                 self.apply_signed_change(signed, &sender()).map_err(refused)?;
@@ -220,6 +216,14 @@ impl Driver {
         if let Some(drop_reason) = drop_reason {
             self.journal.count_drop(drop_reason);
         }
+    }
+}
+
+fn reply_with(word: Word) -> SyncReply {
+    match word {
+        Word::Met(info) => SyncReply::Hello(*info),
+        Word::Contested => SyncReply::Done,
+        Word::NotMet | Word::Missing => SyncReply::Refused("it was not met".to_owned()),
     }
 }
 

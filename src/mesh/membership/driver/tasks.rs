@@ -1,6 +1,9 @@
 //! The results of the driver's background tasks, which it processes one at a time.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
 use super::{Driver, requests::InboundRequest, response::PeerResponse};
 use crate::{
@@ -17,7 +20,7 @@ pub(super) enum TaskResult {
     /// A call that the machine has asked for has ended.
     Called(Call, Box<Result<PeerResponse, CallError>>),
     /// The servers were asked about a member.
-    Vouched(MemberId, Word),
+    Vouched(MemberId, IpAddr, Word),
     /// The addresses of a seed were resolved for the current round.
     Resolved(Result<Vec<SocketAddr>, String>),
     /// A state exchange of the current round has ended.
@@ -63,7 +66,7 @@ impl Driver {
         match result {
             TaskResult::Nothing => {}
             TaskResult::Called(call, outcome) => self.finish_call(&call, *outcome),
-            TaskResult::Vouched(id, word) => self.finish_question(id, word),
+            TaskResult::Vouched(id, ip, word) => self.finish_question(id, ip, &word),
             TaskResult::Remembered => self.remembered_revision = Some(0),
             TaskResult::AddressesStored(revision) => self.addresses_revision = Some(revision),
             TaskResult::Resolved(found) => self.resolved(found),

@@ -153,6 +153,10 @@ pub(super) async fn can_gossip(mesh: &Mesh, party: Party, name: &str, subject: &
         "Everything" => SyncRequest::Everything(card, FullState::default()),
         "Notice" => SyncRequest::Notice(card, Notice::Change),
         "Vouch" => SyncRequest::Vouch(MemberId(mesh.member(Party::Server.service()).1)),
+        "VouchAt" => {
+            let (server, id) = mesh.member(Party::Server.service());
+            SyncRequest::VouchAt(MemberId(id), server.address(7946).ip())
+        }
         "Keyring" => SyncRequest::Keyring(change),
         "SignedKeyring" => {
             SyncRequest::SignedKeyring(SignedKeyChange::new(change, id, &token, now_ms()).expect("a token"))

@@ -1,9 +1,14 @@
 //! Whether a member is believed that has described itself on a connection. No member gets the ID, the name or the service of another.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
-use super::{Answer, Machine};
+use super::{Answer, Machine, Word};
 use crate::core::{
+    addresses::{Hold, Holding},
     message::MemberInfo,
     names::{Certified, Title},
     packet::{FullState, MemberDigest, SwimState},
@@ -91,14 +96,20 @@ impl Machine {
         Ok(())
     }
 
-    /// What this node tells a member that asks where it has met `id`.
-    pub fn vouch_for(&self, id: MemberId) -> Option<MemberInfo> {
+    /// What this node tells a member that asks where it has met `id`, perhaps because of the address `asked`.
+    pub fn vouch_for(&self, id: MemberId, asked: Option<IpAddr>) -> Word {
         if id == self.own_record.id {
-            return Some(self.own_info());
+            return Word::Met(Box::new(self.own_info()));
         }
-        let (address, record) = self.roster.located_proof(id)?;
+        let Some((address, record)) = self.roster.located_proof(id) else { return Word::NotMet };
+        // A thief of the ID may have come first, as while this node was down.
+        let is_asked = |one: &Arc<Holding>| one.hold == Hold::Proved && Some(one.address.ip()) == asked;
+        if Some(address.ip()) != asked && self.roster.addresses.of(id).any(is_asked) {
+            return Word::Contested;
+        }
         let (generation, standing) = (record.generation, SwimState::Alive);
-        Some(MemberInfo { seen: MemberDigest { id, generation, address, incarnation: 0, standing }, record })
+        let seen = MemberDigest { id, generation, address, incarnation: 0, standing };
+        Word::Met(Box::new(MemberInfo { seen, record }))
     }
 
     /// Notes that the listeners of `member` stay open while it restarts.

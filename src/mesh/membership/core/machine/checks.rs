@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
@@ -25,10 +25,32 @@ use outrigger_types::{Backoff, CollectMap as _, Mono};
 pub enum Word {
     /// One has met it, at this address and with these facts.
     Met(Box<MemberInfo>),
-    /// None that has answered has, or the mesh has no servers.
+    /// One has met somebody with its ID at the address, and before that another elsewhere.
+    Contested,
+    /// None that has answered has met it, or the mesh has no servers.
     NotMet,
     /// None has answered.
     Missing,
+}
+
+impl Word {
+    /// Whether it shows that the member was at `ip`, whatever other servers say.
+    pub fn confirms(&self, ip: IpAddr) -> bool {
+        matches!(self, Self::Met(info) if info.seen.address.ip() == ip)
+    }
+
+    /// What two servers say together about `ip`. One that has met somebody there outweighs all that have not.
+    #[must_use]
+    pub fn and(self, other: Self, ip: IpAddr) -> Self {
+        let weight = |word: &Self| match word {
+            Self::Met(_) if word.confirms(ip) => 4,
+            Self::Contested => 3,
+            Self::Met(_) => 2,
+            Self::NotMet => 1,
+            Self::Missing => 0,
+        };
+        if weight(&other) > weight(&self) { other } else { self }
+    }
 }
 
 /// The checks that run, and when the next ones may begin.
@@ -99,16 +121,19 @@ impl Machine {
     }
 
     /// Takes the answer to [`Output::AskServers`].
-    pub fn take_word(&mut self, id: MemberId, word: Word, now: Mono) {
+    pub fn take_word(&mut self, id: MemberId, ip: IpAddr, word: &Word, now: Mono) {
         self.hooks.now = now;
         self.checks.questions.running.remove(&id);
-        match word {
+        let otherwise = match word {
             Word::Met(info) if info.record.id == id => {
                 self.roster.take_vouched(info.seen.address, &info.record, now);
+                Hold::Refuted
             }
-            Word::Met(_) | Word::NotMet => self.roster.addresses.take_word(id, None),
-            Word::Missing => self.roster.addresses.miss_word(id),
-        }
+            Word::Met(_) | Word::NotMet => Hold::Refuted,
+            Word::Contested => Hold::Unproved,
+            Word::Missing => Hold::Undecided,
+        };
+        self.roster.addresses.decide(id, ip, otherwise);
         let pause = self.pause(PROOF_BACKOFF, self.checks.questions.attempts(id));
         self.checks.questions.pauses.insert(id, pause);
     }
@@ -200,11 +225,13 @@ impl Machine {
             let question = addresses.settle(id, checks.failed.contains_key(&id));
             has_decided |=
                 addresses.of(id).filter(|holding| holding.hold.is_pending()).count() != was_pending;
-            if question.is_none_or(Hold::is_pending) {
+            if question.is_none_or(|(hold, _)| hold.is_pending()) {
                 checks.questions.pauses.remove(&id);
             }
-            if question.is_some() && checks.questions.begin(id, MAX_PROOFS, self.hooks.now) {
-                self.hooks.out.push(Output::AskServers(id));
+            if let Some((_, ip)) = question
+                && checks.questions.begin(id, MAX_PROOFS, self.hooks.now)
+            {
+                self.hooks.out.push(Output::AskServers(id, ip));
             }
         }
         has_decided

@@ -46,8 +46,8 @@ pub enum Output {
     },
     /// A connection to make.
     Call(Call),
-    /// A question to all servers: where have they met this member? [`super::Machine::take_word`] must get the result.
-    AskServers(MemberId),
+    /// A question to all servers: have they met this member at this address? [`super::Machine::take_word`] must get the result.
+    AskServers(MemberId, IpAddr),
     /// An event to log and count.
     Event(Event),
 }

@@ -127,7 +127,7 @@ impl TestMesh {
                     }
                     Output::Event(event) => self.events.push((from, event)),
                     Output::Call(call) => self.calls.push((from, call)),
-                    Output::AskServers(_) => {}
+                    Output::AskServers(..) => {}
                 }
             }
         }

@@ -38,7 +38,7 @@ impl Roster {
     /// Treats a member that a server has met at `address` as if this node had met it there before it fell silent.
     pub(in crate::core) fn take_vouched(&mut self, address: SocketAddr, record: &FactRecord, now: Mono) {
         let id = record.id;
-        self.addresses.take_word(id, Some((address, &record.facts)));
+        self.addresses.take_vouched(id, address, &record.facts);
         if self.statuses.contains_key(&id) && !self.standing_proof(id).is_some_and(|proof| proof.is_located) {
             self.mark_silent(id);
             self.confirm(address, &FactRecord { has_left: true, ..record.clone() }, now);
