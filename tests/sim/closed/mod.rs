@@ -92,8 +92,11 @@ impl Story {
             let view = &sidecars[caller].view;
             for callee in self.honest().filter(|at| *at != caller && !self.ended.contains(at)) {
                 let ip = sidecars[callee].host;
+                // A newcomer that has only the facts of a thief of its ID has not heard of the member yet.
                 let is_there = |holding: &Arc<Holding>| {
-                    (holding.member, holding.address.ip()) == (sidecars[callee].id, ip) && holding.is_kept()
+                    (holding.member, holding.address.ip()) == (sidecars[callee].id, ip)
+                        && holding.facts.service == sidecars[callee].certified
+                        && holding.is_kept()
                 };
                 // A new address counts once the servers have met the member there. Until then it is like a false claim.
                 let is_met = |server: usize| {
