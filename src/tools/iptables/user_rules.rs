@@ -70,7 +70,7 @@ fn nft_chains(listed: &str) -> Vec<FilterChain<'_>> {
     for line in listed.lines() {
         match (&line.split_whitespace().collect::<Vec<_>>()[..], chains.last_mut()) {
             (["table", _, name, ..], _) => {
-                is_read = !name.starts_with("outrigger") && !OTHER_TABLES.contains(name)
+                is_read = !name.starts_with("outrigger") && !OTHER_TABLES.contains(name);
             }
             _ if !is_read || !line.starts_with('\t') => {}
             (["chain", name, ..], _) => {

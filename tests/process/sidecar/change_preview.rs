@@ -169,10 +169,8 @@ async fn a_change_warns_of_limits_that_requests_exceed_and_of_entries_without_ef
         );
     }
 
-    assert!(
-        printed("intentions allow anonymous --to web --except * --dry-run")
-            .contains("leaves out every service")
-    );
+    let for_nobody = printed("intentions allow anonymous --to web --except * --dry-run");
+    assert!(for_nobody.contains("leaves out every service"), "{for_nobody}");
     assert!(printed("policies set pay timeout=250ms --dry-run").contains(slow));
     assert!(printed("policies set pay timeout=250ms").contains(slow));
     printed("policies set pay timeout=1m --wait 30s");

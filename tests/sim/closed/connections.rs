@@ -176,7 +176,7 @@ impl World {
         let (SyncRequest::Compare { card, digest, .. }, SyncRequest::Everything(_, state)) =
             (&offer.compare, &offer.everything)
         else {
-            panic!("{offer:?}")
+            return Err(Setback::Refused);
         };
         let (caller, now) = (Answer { info: card.clone(), ..self.describe(at, is_direct) }, self.now);
         match self.admit(other, caller, &offer.compare) {
