@@ -40,7 +40,7 @@ pub struct AnnouncedPorts {
     pub application: u16,
     /// Listeners for other machines that the facts of a member do not have.
     pub listeners: Vec<u16>,
-    /// The only ports of its machine that may take plaintext, besides `mtls.open_ports` and those that are never redirected. `None` if
+    /// The only ports of its machine that may take plaintext, besides the open and skipped ones, and those that are never redirected. `None` if
     /// there may be others. Unlike open ports, they are no reason for a sidecar to send plaintext.
     pub unguarded: Option<Vec<u16>>,
 }

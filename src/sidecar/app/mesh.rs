@@ -207,9 +207,9 @@ impl FactSources {
             .collect()
     }
 
-    /// The ports of this sidecar, if the connections of its machine are redirected to it or to a neighbour, or if a
+    /// The value of [`PORTS_TAG`], if the connections of this sidecar's machine are redirected to it or to a neighbour, or if a
     /// Kubernetes Service may list its application.
-    fn ports(&self) -> Option<AnnouncedPorts> {
+    fn ports(&self) -> Option<String> {
         let bundle = self.state.running().bundle;
         let (listeners, local) = (&bundle.listeners, &bundle.directory.local);
         let redirection = match listeners.transparent {
@@ -237,10 +237,10 @@ impl FactSources {
             .capture
             .open_ports
             .filter(|_| redirection == Redirection::All && probed != Some(0));
-        let is_unlisted = |port: &u16| !bundle.listeners.mtls.open_ports.contains(port);
-        let unguarded =
-            skipped.map(|skipped| skipped.into_iter().chain(probed).filter(is_unlisted).collect());
-        Some(AnnouncedPorts { redirection, application, listeners, unguarded })
+        let mut open = bundle.listeners.mtls.open_ports.to_vec();
+        open.extend(skipped.iter().flatten().filter(|port| !bundle.listeners.mtls.open_ports.contains(port)));
+        let unguarded = skipped.map(|_| probed.into_iter().filter(|port| !open.contains(port)).collect());
+        Some(ports_tag(&AnnouncedPorts { redirection, application, listeners, unguarded }, &open))
     }
 
     /// The current facts, with `load`.
@@ -256,7 +256,7 @@ impl FactSources {
             None => BASIC_FEATURES.to_owned(),
         };
         let invalidity = self.identity.as_ref().and_then(|identity| identity.invalidity(clock::wall()));
-        let ports = self.ports().map(|ports| ports_tag(&ports, &bundle.listeners.mtls.open_ports));
+        let ports = self.ports();
         let metrics =
             metrics_tag(addresses.metrics, gossip).filter(|_| local.tags.get(METRICS_TAG).is_none());
         let own_tags = [

@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
-from dataplane.stateful.site import AS_SIDECAR, Node, Site, machines, until
+from dataplane.stateful.site import AS_SIDECAR, CONFIG, Node, Site, machines, until
 from harness.checks import check
 from harness.needs import need_root, need_tools
 from harness.processes import end, go_on, stop
@@ -28,7 +28,7 @@ from harness.programs import echo_binary
 from harness.releases import last_release
 
 SECRET = b"correct-horse-battery-staple"
-APPLICATION, DATABASE, OPEN = 8080, 6379, 9100
+APPLICATION, DATABASE, OPEN, SKIPPED = 8080, 6379, 9100, 9200
 ALL_PROTOCOLS = 3
 # Prints each kind of call that gets an answer. A call that hangs does not delay the next.
 SENDER = f"""
@@ -198,9 +198,13 @@ def faults(seed: int) -> None:
 def release() -> None:
     with pair() as two:
         db, edge = two.db, two.edge
-        db.host.spawn([echo_binary(), "--listen", f"0.0.0.0:{OPEN}"], log=db.folder / "open.log")
+        for port in (OPEN, SKIPPED):
+            db.host.spawn([echo_binary(), "--listen", f"0.0.0.0:{port}"], log=db.folder / f"{port}.log")
+        db.run(f"outrigger iptables apply -c {CONFIG} --uid outrigger --ipv6 --skip-inbound {SKIPPED}")
+        until(lambda: f" {SKIPPED}" in edge.run("outrigger members -o json"), "the caller learns of a skipped port")
         end(db.sidecar, signal.SIGKILL)
-        until(lambda: edge.host.ask(f"{db.address}:{OPEN}", "/")[0] == 200, "an open port is reached while the sidecar is down")
+        for port in (OPEN, SKIPPED):
+            until(lambda: edge.host.ask(f"{db.address}:{port}", "/")[0] == 200, f"port {port} is reached while the sidecar is down")
         # Now it is like another machine that has got the address.
         db.run("outrigger iptables remove")
         answered = two.answered()
