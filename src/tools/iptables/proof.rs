@@ -44,7 +44,7 @@ struct Entrance {
 pub(super) fn test(rules: &RedirectRules, tool: &ToolArgs, others: &Others, patience: Duration) -> Report {
     let mut report = Report { at: clock::wall_ms() / 1000, ..Report::default() };
     let suspected = others.untracked_ports();
-    let inbound = inbound_ports(rules, &suspected, Sockets::read_listeners().public_ports());
+    let inbound = inbound_ports(rules, &suspected, Sockets::read_listeners().public_ports(&rules.users));
     let outbound =
         suspected.iter().copied().filter(|port| *port != USUAL_PORT && rules.takes_outbound(*port));
     let outbound: Vec<u16> =

@@ -9,6 +9,8 @@ use std::{
 use super::{networks::Family, users::User};
 
 const PROC_FILES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
+/// From here on, Linux gives out ports to programs that take any. Such listeners come and go too often to be followed.
+pub(super) const FIRST_EPHEMERAL_PORT: u16 = 32768;
 
 /// TCP sockets at one point in time.
 #[derive(Debug, Default)]
@@ -48,9 +50,11 @@ impl Sockets {
         Self(PROC_FILES.iter().filter_map(|list| File::open(list).ok()).flat_map(listeners).collect())
     }
 
-    /// Returns the ports of [`Self::public_listeners`].
-    pub(super) fn public_ports(&self) -> BTreeSet<u16> {
-        self.public_listeners().map(|socket| socket.port).collect()
+    /// Returns the ports of [`Self::public_listeners`], except for those that `sidecars` open for a moment to test themselves.
+    pub(super) fn public_ports(&self, sidecars: &[User]) -> BTreeSet<u16> {
+        let is_test =
+            |socket: &Socket| socket.port >= FIRST_EPHEMERAL_PORT && sidecars.contains(&socket.owner);
+        self.public_listeners().filter(|socket| !is_test(socket)).map(|socket| socket.port).collect()
     }
 
     /// Returns the inodes of the listeners on one of these ports. They change when their server starts again.
@@ -129,9 +133,16 @@ mod tests {
         let seen = |inode: u64| {
             let line = format!("0: 00000000:3A9E 00000000:0000 0A 0:0 00:0 0 998 0 {inode} 1");
             let sockets = Sockets(socket(&line).into_iter().collect());
-            (sockets.public_ports(), sockets.listener_inodes(&[15006]))
+            (sockets.public_ports(&[User(998)]), sockets.listener_inodes(&[15006]))
         };
         assert_eq!([seen(7), seen(8)], [([15006].into(), [7].into()), ([15006].into(), [8].into())]);
+    }
+
+    #[test]
+    fn the_listener_of_a_test_by_the_sidecar_is_no_public_port() {
+        let sockets =
+            Sockets(socket("0: 0300000A:93CB 00000000:0000 0A 0:0 00:0 0 998 0 1 1").into_iter().collect());
+        assert_eq!([998, 999].map(|user| sockets.public_ports(&[User(user)])), [[].into(), [37835].into()]);
     }
 
     #[test]

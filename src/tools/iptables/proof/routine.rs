@@ -12,7 +12,7 @@ use super::{Entrance, PATIENCE, caveat, entrances, publish, test};
 use crate::{
     others::Others,
     record::{self, Record},
-    sockets::Sockets,
+    sockets::{FIRST_EPHEMERAL_PORT, Sockets},
 };
 use outrigger_console::output::note;
 use outrigger_rt::clock;
@@ -24,8 +24,6 @@ const TICK: Duration = Duration::from_secs(2);
 const ROUTINE: Duration = Duration::from_secs(5 * 60);
 /// After a test that has found something new wrong, which may have been over a moment later. It doubles up to [`ROUTINE`].
 const FIRST_REPEAT: Duration = Duration::from_secs(4);
-/// From here on, Linux gives out ports to programs that take any. Such listeners come and go too often.
-const FIRST_EPHEMERAL_PORT: u16 = 32768;
 
 /// What a result depends on.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -56,7 +54,7 @@ pub(crate) fn run(checks: &Receiver<()>) {
         let listeners = Sockets::read_listeners();
         let inbound = Record::read().and_then(|record| record.rules.inbound).map(|(port, _)| port);
         machine.ports =
-            listeners.public_ports().into_iter().filter(|port| *port < FIRST_EPHEMERAL_PORT).collect();
+            listeners.public_ports(&[]).into_iter().filter(|port| *port < FIRST_EPHEMERAL_PORT).collect();
         machine.sidecar = listeners.listener_inodes(inbound.as_slice());
         if machine != tested || clock::now() >= due {
             let _lock = record::test_lock();
