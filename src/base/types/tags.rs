@@ -49,8 +49,13 @@ pub fn usual_metrics_address(gossip: SocketAddr) -> SocketAddr {
 impl Tags {
     /// Sorts the tags by name. Of several with the same name, the last is kept.
     pub fn new(pairs: impl IntoIterator<Item = (String, String)>) -> Self {
-        let by_name: std::collections::BTreeMap<String, String> = pairs.into_iter().collect();
-        Self(by_name.into_iter().map(|(name, value)| (name.into(), value.into())).collect())
+        let mut pairs: Vec<(Box<str>, Box<str>)> =
+            pairs.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
+        // Gossip brings them sorted.
+        if !pairs.is_sorted_by(|one, next| one.0 < next.0) {
+            pairs = pairs.into_iter().collect::<std::collections::BTreeMap<_, _>>().into_iter().collect();
+        }
+        Self(pairs.into())
     }
 
     /// Whether there are no tags.

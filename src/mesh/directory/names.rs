@@ -120,15 +120,16 @@ impl Names {
         if self.configured.as_ref().is_none_or(|params| params.by_name.is_none()) {
             return false;
         }
-        let (mut announced, mut proved) = (BTreeMap::new(), BTreeMap::new());
+        let (mut announced, mut proved) = (FxHashMap::default(), FxHashMap::default());
         for member in &view.members {
             let Some(facts) = &member.facts else { continue };
             let services = if member.is_identified { &mut proved } else { &mut announced };
-            *services.entry(Arc::clone(&facts.service)).or_insert(true) &= facts.speaks == AppProtocol::Tcp;
+            *services.entry(&facts.service).or_insert(true) &= facts.speaks == AppProtocol::Tcp;
         }
         // Gossip can add a name, but cannot change the protocol of a service that is in use.
-        announced.append(&mut proved);
-        let mut has_changed = announced != self.announced;
+        announced.extend(proved);
+        let mut has_changed = announced.len() != self.announced.len()
+            || self.announced.iter().any(|(name, is_tcp)| announced.get(name) != Some(is_tcp));
         if let Some(new) = kubernetes.filter(|new| !Arc::ptr_eq(new, &self.kubernetes)) {
             let old = std::mem::replace(&mut self.kubernetes, Arc::clone(new));
             has_changed |= old.port_names().len() != new.port_names().len()
@@ -142,7 +143,7 @@ impl Names {
             }
         }
         if has_changed {
-            self.announced = announced;
+            self.announced = announced.into_iter().map(|(name, is_tcp)| (Arc::clone(name), is_tcp)).collect();
             self.update_table();
         }
         has_changed

@@ -249,8 +249,9 @@ impl Trust {
 
     /// Whether the record names a gossip key that this member needs and lacks.
     pub fn lacks_keys(&self) -> bool {
-        let own = self.0.keys.borrow().hashes();
-        keys::lacks(self.held().record(), &own)
+        let held = self.held();
+        // Gossip asks after each change of members, and most meshes have one key.
+        held.record().gossip_keys.len() > 1 && keys::lacks(held.record(), &self.0.keys.borrow().hashes())
     }
 
     /// While a member hears nobody, it asks for keys even if the record gives no reason.
