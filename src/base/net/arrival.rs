@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use super::route;
+use super::{filters, route};
 use outrigger_rt::run_blocking;
 use outrigger_types::{Live, preserve_source::Arrivals};
 
@@ -54,7 +54,7 @@ pub(super) fn ttl_of(interface: u32) -> u8 {
 
 /// Reads the filters again. Returns the index of an interface whose callers lose connections for lack of one.
 pub(super) fn check_filters() -> Option<u32> {
-    let filters = run_blocking(route::arrival_filters)?;
+    let filters = run_blocking(filters::arrival_filters)?;
     let unfiltered =
         Some(UNANSWERED.load(Relaxed)).filter(|index| *index != 0 && filters.get(*index).is_none());
     if unfiltered.is_none() {

@@ -8,12 +8,14 @@ mod batch;
 pub mod capture;
 pub mod descriptors;
 mod dial;
+pub mod filters;
 mod keepalive;
 mod kept;
 mod knock;
 mod links;
 mod listen;
 mod local_ip;
+mod netlink;
 mod original;
 pub mod peer_watch;
 pub mod proxy_protocol;
@@ -34,6 +36,7 @@ pub use dial::{
     DialError, dial, dial_as_remote, dial_from, dial_from_ports, dial_happy_eyeballs, dial_own_address,
     until_accepted,
 };
+pub use filters::arrival_filters;
 pub use kept::KeptSockets;
 pub use knock::knock;
 pub use links::{Link, LinkMonitor};
@@ -44,7 +47,6 @@ pub use local_ip::{
 };
 pub use original::{canonical, local_address, original_destination, redirects_virtual_addresses};
 pub use read_ahead::{BULK_IO_SIZE, ReadAhead};
-pub use route::arrival_filters;
 pub use sock_diag::{SockDiag, SocketOwner};
 pub use source::{SourceProblem, answers_member, dial_as_caller, is_closed_for, source_problem};
 pub use stream::{Stream, has_peer_closed};

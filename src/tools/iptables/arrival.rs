@@ -6,14 +6,13 @@ use std::{collections::BTreeMap, fmt::Write as _};
 
 use super::{
     networks::Family,
-    tools::{ToolError, run, run_words},
+    tools::{ToolError, run},
 };
+use outrigger_net::filters::{self, Listed, Word};
 use outrigger_types::{
     CollectMap as _,
     preserve_source::{ARRIVAL_PRIORITIES, Arrivals},
 };
-
-const HOOK: &str = "dev lo ingress";
 
 /// An interface with an address that other machines can call.
 #[derive(Debug, PartialEq, Eq)]
@@ -26,16 +25,19 @@ struct Interface {
 /// Installs a filter for each interface, and removes all others.
 ///
 /// # Errors
-/// If a tool fails.
+/// If `ip` fails, or the kernel refuses.
 pub(super) fn install(families: &[Family]) -> Result<(), ToolError> {
-    let interfaces = interfaces()?;
-    // Fails if it exists, and then belongs to us or to a program that shares it.
-    let _ = tc("qdisc add dev lo clsact");
+    let (interfaces, listed) = (interfaces()?, filters::listed().unwrap_or_default());
     for family in Family::ALL {
         let wanted = if families.contains(&family) { &interfaces[..] } else { &[] };
-        let listed = listed(family)?;
-        if !has_filters(&listed, wanted, family) {
-            run("tc", &["-batch", "-"], &script(&listed, wanted, family))?;
+        if has_filters(&listed, wanted, family) {
+            continue;
+        }
+        let packets = if family == Family::V4 { filters::IPV4 } else { filters::IPV6 };
+        filters::remove(priority(family)).map_err(ToolError::Filters)?;
+        for Interface { index, ttl, .. } in wanted {
+            filters::add(priority(family), packets, *ttl, &syn_with_ttl(*ttl, family), *index)
+                .map_err(ToolError::Filters)?;
         }
     }
     Ok(())
@@ -44,40 +46,39 @@ pub(super) fn install(families: &[Family]) -> Result<(), ToolError> {
 /// Removes the filters.
 ///
 /// # Errors
-/// If `tc` has listed some and cannot remove them.
+/// If the kernel has listed some and does not remove them.
 pub(super) fn remove() -> Result<(), ToolError> {
     let mut had_filters = false;
-    for family in Family::ALL {
-        // A tool that does not work here has no filters here.
-        let listed = listed(family).unwrap_or_default();
-        if !listed.is_empty() {
-            had_filters = true;
-            run("tc", &["-batch", "-"], &script(&listed, &[], family))?;
-        }
+    for priority in ARRIVAL_PRIORITIES {
+        had_filters |= filters::remove(priority).map_err(ToolError::Filters)?;
     }
     if had_filters {
-        remove_unused_qdisc();
+        filters::remove_unused_qdisc();
     }
     Ok(())
 }
 
-/// Removes the qdisc of the loopback interface, unless it has a filter.
-pub(super) fn remove_unused_qdisc() {
-    let is_unused = |hook| tc(&format!("filter show dev lo {hook}")).is_ok_and(|filters| filters.is_empty());
-    if is_unused("ingress") && is_unused("egress") {
-        // Fails for another program's qdisc of the kind `ingress`, which must stay.
-        let _ = tc("qdisc del dev lo clsact");
-    }
-}
-
 /// Whether each interface has its filter for `family`.
 pub(super) fn is_installed(family: Family) -> bool {
-    matches!((listed(family), interfaces()), (Ok(listed), Ok(wanted)) if has_filters(&listed, &wanted, family))
+    matches!((filters::listed(), interfaces()), (Some(listed), Ok(wanted)) if has_filters(&listed, &wanted, family))
 }
 
 /// Returns the arguments of `tc` that add the filters to a machine without any, one command on each line.
 pub(super) fn commands(family: Family) -> String {
-    format!("qdisc add dev lo clsact\n{}", script("", &interfaces().unwrap_or_default(), family))
+    let (priority, protocol) = (priority(family), if family == Family::V4 { "ip" } else { "ipv6" });
+    let mut text = "qdisc add dev lo clsact\n".to_owned();
+    for Interface { index, ttl, name } in interfaces().unwrap_or_default() {
+        let [first, second] = syn_with_ttl(ttl, family)
+            .map(|Word { at, mask, value }| format!("match u32 {value:#x} {mask:#x} at {at}"));
+        // The sidecar reads the handle and the class.
+        let (major, minor) = (index >> 16, index & 0xffff);
+        let _ = writeln!(
+            text,
+            "filter add dev lo ingress pref {priority} protocol {protocol} handle ::{ttl:x} u32 {first} {second} \
+             classid {major:x}:{minor:x} action mirred ingress redirect dev {name}"
+        );
+    }
+    text
 }
 
 fn interfaces() -> Result<Vec<Interface>, ToolError> {
@@ -99,59 +100,37 @@ fn read_interfaces(listed: &str, mut arrivals: Arrivals) -> Vec<Interface> {
     names.into_iter().filter_map(interface).collect()
 }
 
-fn script(listed: &str, wanted: &[Interface], family: Family) -> String {
-    let place = place(family);
-    let mut text = if listed.is_empty() { String::new() } else { format!("filter del {place}\n") };
-    // The first packet of a connection has no options or extensions between the headers of IP and TCP.
-    let flags_at = if family == Family::V4 { 20 + 13 } else { 40 + 13 };
-    for Interface { index, ttl, name } in wanted {
-        let (value, mask, at) = tcp_with_ttl(*ttl, family);
-        // The sidecar reads the handle and the class.
-        let (major, minor) = (index >> 16, index & 0xffff);
-        let _ = writeln!(
-            text,
-            "filter add {place} handle ::{ttl:x} u32 match u32 {value:#x} {mask:#x} at {at} match u8 0x02 0x17 at {flags_at} \
-             classid {major:x}:{minor:x} action mirred ingress redirect dev {name}"
-        );
-    }
-    text
-}
-
-/// Returns the value, the mask and the offset of the word in the IP header that has the protocol and the TTL.
-fn tcp_with_ttl(ttl: u8, family: Family) -> (u32, u32, u8) {
+/// Returns the word of the IP header that has the protocol and the TTL, and that of the TCP header with the flags.
+fn syn_with_ttl(ttl: u8, family: Family) -> [Word; 2] {
     const TCP: u8 = 6;
+    // The first packet of a connection has no options or extensions between the two headers.
+    let syn = |ip_length: u32| Word { at: ip_length + 12, mask: 0x0017_0000, value: 0x0002_0000 };
     match family {
-        Family::V4 => (u32::from_be_bytes([ttl, TCP, 0, 0]), 0xffff_0000, 8),
-        Family::V6 => (u32::from_be_bytes([0, 0, TCP, ttl]), 0x0000_ffff, 4),
+        Family::V4 => {
+            [Word { at: 8, mask: 0xffff_0000, value: u32::from_be_bytes([ttl, TCP, 0, 0]) }, syn(20)]
+        }
+        Family::V6 => {
+            [Word { at: 4, mask: 0x0000_ffff, value: u32::from_be_bytes([0, 0, TCP, ttl]) }, syn(40)]
+        }
     }
 }
 
-/// Whether `listed` has the filters for `wanted`, and no others. `tc` prints `*` for an interface that no longer exists.
-fn has_filters(listed: &str, wanted: &[Interface], family: Family) -> bool {
-    let filters: Vec<&str> = listed.split("filter ").filter(|filter| filter.contains("mirred")).collect();
-    let is_listed = |Interface { ttl, name, .. }: &Interface| {
-        let (value, mask, at) = tcp_with_ttl(*ttl, family);
-        let parts = [format!("match {value:08x}/{mask:08x} at {at}"), format!("to device {name})")];
-        filters.iter().any(|filter| parts.iter().all(|part| filter.contains(part)))
+/// Whether `listed` has the filters for `wanted`, and no others.
+fn has_filters(listed: &[Listed], wanted: &[Interface], family: Family) -> bool {
+    let priority = priority(family);
+    let is_listed = |&Interface { index, ttl, .. }: &Interface| {
+        listed.contains(&Listed { priority, handle: ttl, class: Some(index), target: Some(index) })
     };
-    filters.len() == wanted.len() && wanted.iter().all(is_listed)
+    let own = listed.iter().filter(|filter| filter.priority == priority && filter.target.is_some());
+    own.count() == wanted.len() && wanted.iter().all(is_listed)
 }
 
-fn listed(family: Family) -> Result<String, ToolError> {
-    tc(&format!("filter show {}", place(family)))
-}
-
-/// Each protocol needs a priority of its own.
-fn place(family: Family) -> String {
+const fn priority(family: Family) -> u16 {
     let [ipv4, ipv6] = ARRIVAL_PRIORITIES;
     match family {
-        Family::V4 => format!("{HOOK} pref {ipv4} protocol ip"),
-        Family::V6 => format!("{HOOK} pref {ipv6} protocol ipv6"),
+        Family::V4 => ipv4,
+        Family::V6 => ipv6,
     }
-}
-
-fn tc(command: &str) -> Result<String, ToolError> {
-    run_words("tc", command)
 }
 
 #[cfg(test)]
@@ -172,12 +151,15 @@ mod tests {
 
     #[test]
     fn the_filter_of_an_interface_that_was_made_anew_is_not_the_wanted_one() {
-        let listed = "filter u32 chain 0 fh 800::800\n  match a2060000/ffff0000 at 8\n  match 00020000/00170000 at 32\n\
-                      \taction order 1: mirred (Ingress Redirect to device eth0) stolen\n";
+        let listed = |target| {
+            let table = Listed { priority: 15004, handle: 0, class: None, target: None };
+            [table, Listed { handle: 162, class: Some(2), target: Some(target), ..table }]
+        };
         let eth0 = |ttl| [Interface { index: 2, ttl, name: "eth0".to_owned() }];
-        assert!(has_filters(listed, &eth0(162), Family::V4));
-        assert!(!has_filters(listed, &eth0(163), Family::V4));
-        assert!(!has_filters(&listed.replace("eth0", "*"), &eth0(162), Family::V4));
-        assert!(!has_filters(listed, &[], Family::V4));
+        assert!(has_filters(&listed(2), &eth0(162), Family::V4));
+        assert!(!has_filters(&listed(2), &eth0(163), Family::V4));
+        assert!(!has_filters(&listed(0), &eth0(162), Family::V4));
+        assert!(!has_filters(&listed(2), &[], Family::V4));
+        assert!(!has_filters(&listed(2), &eth0(162), Family::V6));
     }
 }

@@ -10,7 +10,6 @@ use super::{
     RuleArgs, from_config::desired_rules, others::Others, rules::SSH, sockets::Sockets, tools::run_words,
     users::User,
 };
-use outrigger_types::EndpointAddress;
 
 /// Marks the line of the configuration that keeps SSH open.
 pub const SSH_COMMENT: &str = "# SSH needs no sidecar";
@@ -38,8 +37,8 @@ pub fn ssh_ports() -> BTreeSet<u16> {
     ports
 }
 
-/// Returns the tools that capture needs and this machine lacks, with their packages. Only ports behind an application need `tc`.
-pub fn missing_tools(application: Option<&EndpointAddress>) -> Vec<&'static str> {
+/// Returns the tools that capture needs and this machine lacks, with their packages.
+pub fn missing_tools() -> Vec<&'static str> {
     // The units run as root, whose path has these.
     let path = env::var_os("PATH").unwrap_or_default();
     let folders: Vec<PathBuf> = env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]).collect();
@@ -47,10 +46,6 @@ pub fn missing_tools(application: Option<&EndpointAddress>) -> Vec<&'static str>
     let needs = [
         (has("nft") || has("iptables-restore"), "`nft` (package nftables)"),
         (has("ip"), "`ip` (package iproute2 or iproute)"),
-        (
-            has("tc") || !matches!(application, Some(EndpointAddress::Tcp(_))),
-            "`tc` (package iproute2 or iproute-tc)",
-        ),
     ];
     needs.into_iter().filter(|(is_met, _)| !is_met).map(|(_, tool)| tool).collect()
 }

@@ -48,6 +48,8 @@ pub(super) enum ToolError {
     Failed { tool: &'static str, stderr: String },
     #[error("`{tool}` could not be run: {source}")]
     Unusable { tool: &'static str, source: io::Error },
+    #[error("the kernel refuses a filter for the loopback interface: {0}")]
+    Filters(#[source] io::Error),
 }
 
 impl ToolError {
@@ -55,7 +57,7 @@ impl ToolError {
     pub(super) fn hint(&self) -> &'static str {
         match self {
             Self::Missing("nft") => "install the package nftables, or remove --nft to use iptables",
-            Self::Missing("ip" | "tc") => "install the package iproute2, or iproute and iproute-tc",
+            Self::Missing("ip") => "install the package iproute2 or iproute",
             Self::Missing(_) => "install the package iptables, or nftables (--nft)",
             Self::Denied { .. } => {
                 "the command needs CAP_NET_ADMIN (and CAP_NET_RAW): run it as root, or as an init container with these \
@@ -69,6 +71,9 @@ impl ToolError {
                  interfaces of the same kernel"
             }
             Self::Unusable { .. } => "check that the file is an executable for this machine",
+            Self::Filters(_) => {
+                "it needs the modules sch_ingress, cls_u32 and act_mirred, and the command CAP_NET_ADMIN"
+            }
         }
     }
 
@@ -77,7 +82,7 @@ impl ToolError {
         match self {
             Self::Missing(_) => true,
             Self::Failed { stderr, .. } => stderr.contains("Table does not exist"),
-            Self::Denied { .. } | Self::Unusable { .. } => false,
+            Self::Denied { .. } | Self::Unusable { .. } | Self::Filters(_) => false,
         }
     }
 }

@@ -151,7 +151,7 @@ fn restore(record: &mut Record, warnings: &mut Vec<String>) -> Result<bool, Chan
     }
     tailscale::exempt_loopback(true)?;
     if record.rules.preserves_source {
-        // A machine without `tc` must still get its other checks.
+        // A machine whose kernel refuses the filters must still get its other checks.
         let tool = &record.args.tool;
         let restored = preserve::restore(&record.rules, tool.place_of(Family::V4), tool.families());
         warnings.extend(restored.err().as_ref().map(install::preserve_warning));

@@ -45,7 +45,7 @@ pub(super) fn prepare_start(machine: &Machine) -> String {
 /// # Errors
 /// If a tool is missing.
 pub(super) fn check_tools(machine: &Machine) -> Result<(), Failure> {
-    let missing = if machine.capture { preview::missing_tools(machine.app.as_ref()) } else { Vec::new() };
+    let missing = if machine.capture { preview::missing_tools() } else { Vec::new() };
     if missing.is_empty() {
         return Ok(());
     }

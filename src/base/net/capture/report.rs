@@ -216,7 +216,7 @@ impl Fault {
             ),
             Self::Unanswered => "let the firewall accept all packets on the loopback interface".to_owned(),
             Self::Missing(_) => {
-                "install iproute2, or iproute and iproute-tc, and run `outrigger iptables apply -c FILE`, whose warnings name the cause"
+                "run `outrigger iptables apply -c FILE`, whose warnings name the cause"
                     .to_owned()
             }
         }

@@ -17,20 +17,20 @@ use super::{
     counters::{Counters, Watchers},
 };
 use crate::{
-    arrival,
     extra::Extra,
-    tools::{FirewallBackend, ToolError, run as run_tool, run_words},
+    tools::{FirewallBackend, ToolError, run as run_tool},
 };
 use outrigger_net::{
     capture::report::{Inbound, InboundFate, Outbound, OutboundFate, Report, STRANGERS, USUAL_PORT},
+    filters::{self, Word},
     syn::Syn,
 };
 use outrigger_rt::clock;
 use outrigger_types::virtual_network;
 
 const WATCHERS: Extra = Extra("test");
-/// The filter of `tc`, before those of arrival.rs.
-const FILTER: &str = "dev lo ingress pref 15003";
+/// The priority of the filter, before those of arrival.rs.
+const FILTER: u16 = 15003;
 /// The routing table with the way to the stranger. In the main one, a routing daemon would announce it.
 const TABLE: u16 = 15007;
 /// The kernel normally handles a packet before the call that sends it returns. A busy one leaves it to a thread.
@@ -119,7 +119,7 @@ fn try_all(plan: &Plan<'_>, stranger: IpAddr, report: &mut Report) -> Result<(),
         format!("route replace {stranger} dev {name} table {TABLE}\nrule add {}\n", routing_rule(stranger));
     run_tool("ip", &[option(stranger), "-batch", "-"], &route)?;
 
-    let knocked = if syns.is_empty() { Ok(()) } else { knock(&syns, stranger, name) };
+    let knocked = if syns.is_empty() { Ok(()) } else { knock(&syns, stranger, *index) };
     calls.iter().for_each(Call::start);
     thread::sleep(SETTLING_TIME);
     let counters = Counters(WATCHERS.counters(plan.place)?);
@@ -150,27 +150,25 @@ fn try_all(plan: &Plan<'_>, stranger: IpAddr, report: &mut Report) -> Result<(),
     Ok(())
 }
 
-/// Lets `syns` arrive at the interface `name`, and then their resets.
-fn knock(syns: &[Syn], stranger: IpAddr, name: &str) -> Result<(), AttemptError> {
-    let (protocol, field, ether_type) =
-        if stranger.is_ipv4() { ("ip", "ip", 0x0800) } else { ("ipv6", "ip6", 0x86dd) };
+/// Lets `syns` arrive at `interface`, and then their resets.
+fn knock(syns: &[Syn], stranger: IpAddr, interface: u32) -> Result<(), AttemptError> {
+    let (ether_type, source_at, source) = match stranger {
+        IpAddr::V4(ip) => (filters::IPV4, 12, ip.octets().to_vec()),
+        IpAddr::V6(ip) => (filters::IPV6, 8, ip.octets().to_vec()),
+    };
+    let words: Vec<Word> = ((source_at..).step_by(4).zip(source.as_chunks().0))
+        .map(|(at, bytes)| Word { at, mask: u32::MAX, value: u32::from_be_bytes(*bytes) })
+        .collect();
     // A `sockaddr_ll` for the loopback interface, which safe code cannot build. Its protocol and its index are where this has its port
     // and its flow label, and the kernel does not read the family.
     let loopback = SocketAddrV6::new(Ipv6Addr::UNSPECIFIED, ether_type, 1, 0).into();
     let socket = Socket::new(Domain::PACKET, Type::DGRAM, None)?;
     socket.set_nonblocking(true)?;
-    // The first fails if the qdisc exists, and the second if no killed test has left its filter.
-    let _ = run_tool(
-        "tc",
-        &["-force", "-batch", "-"],
-        &format!("qdisc add dev lo clsact\nfilter del {FILTER}\n"),
-    );
-    let filter = format!(
-        "protocol {protocol} u32 match {field} src {stranger} action mirred ingress redirect dev {name}"
-    );
-    let sent = run_words("tc", &format!("filter add {FILTER} {filter}"))
-        .map_err(AttemptError::from)
-        .and_then(|_| {
+    // A killed test may have left its filter.
+    let sent = filters::remove(FILTER)
+        .and_then(|_| filters::add(FILTER, ether_type, 1, &words, interface))
+        .map_err(|error| AttemptError::from(ToolError::Filters(error)))
+        .and_then(|()| {
             for packet in [Syn::packet, Syn::abort] {
                 syns.iter().try_for_each(|syn| socket.send_to(&packet(syn), &loopback).map(drop))?;
                 thread::sleep(SETTLING_TIME);
@@ -182,9 +180,8 @@ fn knock(syns: &[Syn], stranger: IpAddr, name: &str) -> Result<(), AttemptError>
 }
 
 fn remove_filter() {
-    // Fails if there is none.
-    if run_words("tc", &format!("filter del {FILTER}")).is_ok() {
-        arrival::remove_unused_qdisc();
+    if filters::remove(FILTER).unwrap_or(false) {
+        filters::remove_unused_qdisc();
     }
 }
 

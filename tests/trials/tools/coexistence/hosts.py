@@ -7,7 +7,7 @@ from harness.checks import wait_for
 from harness.needs import not_tried
 from tools.capture_guide import CONFIG
 from tools.coexistence.rules import set_hosts
-from tools.coexistence.site import APP, CLOSED, CURL, OTHER, OUTSIDE, PATIENCE_SECONDS, SHOP, UNMESHED, WEB, Site
+from tools.coexistence.site import APP, CLOSED, CURL, OUTSIDE, PATIENCE_SECONDS, SHOP, UNMESHED, WEB, Site
 
 RULES_STATUS = f"outrigger iptables status -c {CONFIG} --uid outrigger"
 INBOUND_FIREWALL = """iptables -A INPUT -i lo -j ACCEPT; iptables -A INPUT -m state --state ESTABLISHED,RELATED -j ACCEPT
@@ -116,24 +116,20 @@ def cis_firewall() -> None:
         site.reaches(shop, f"{OUTSIDE}:443")
 
 
-def without_tc() -> None:
+def without_tools() -> None:
     with Site("no tc") as site:
         shop = site.shop
-        shop.serve(8080, 9090)
-        shop.run(f"{INBOUND_FIREWALL}; mv $(readlink -f $(command -v tc)) /root/tc")
+        shop.serve(8080, 9090, 9091)
+        shop.run(f"{INBOUND_FIREWALL}; rm $(readlink -f $(command -v tc)); ip=$(readlink -f $(command -v ip)); mv $ip /root; echo $ip > /root/was")
         line = site.web.run("outrigger invite shop 2>/dev/null").strip()
         done = shop.attempt(f"{line} --app 127.0.0.1:8080 --capture")
-        site.check(done.returncode == 1 and "iproute-tc" in done.stdout and not shop.path(CONFIG).exists(),
-                   "`join` names the package, and writes nothing", done.stdout)
-        site.step = "removed after `join`"
-        shop.run(f"cp /root/tc /usr/sbin; {line} --app 127.0.0.1:8080 --capture; rm /usr/sbin/tc; systemctl enable --now outrigger")
-        site.agrees({}, "capture-incomplete", "iproute-tc")
-        site.check("not verified: `tc` is not installed" in shop.status(), "no port is said to be closed", shop.status())
-        site.reaches(site.web, APP)
-        site.misses(site.outside, APP, OTHER)
-        site.step = "installed again"
-        shop.run("cp /root/tc /usr/sbin")
-        site.agrees(HEALTHY)
+        site.check(done.returncode == 1 and "iproute" in done.stdout and not shop.path(CONFIG).exists(),
+                   "`join` names the package of `ip`, and writes nothing", done.stdout)
+        shop.run(f"mv /root/ip $(cat /root/was); {line} --app 127.0.0.1:8080 --capture; systemctl enable --now outrigger")
+        site.agrees(BEHIND_FIREWALL)
+        site.step = "without a firewall"
+        shop.run("iptables -P INPUT ACCEPT; iptables -F INPUT")
+        site.agrees(HEALTHY | {9091: "redirected served"})
 
 
 def bridged(site: Site, options: str) -> None:
@@ -218,5 +214,5 @@ def without_capture() -> None:
         site.misses(site.outside, APP)
 
 
-CASES = [notrack, notrack_no_nft, earlier_nat, without_ipv6, cis_firewall, without_tc, bridge, bridge_no_nft, full_table,
+CASES = [notrack, notrack_no_nft, earlier_nat, without_ipv6, cis_firewall, without_tools, bridge, bridge_no_nft, full_table,
          without_capture]

@@ -1,0 +1,82 @@
+//! The messages and attributes of rtnetlink(7), and a socket for one request.
+
+use std::io::{self, Read as _, Write as _};
+
+use socket2::{Domain, Socket, Type};
+
+pub(super) const NLM_F_DUMP: u16 = 0x300;
+/// `NLM_F_CREATE` and `NLM_F_EXCL`: fails if the object exists.
+pub(super) const NLM_F_NEW: u16 = 0x600;
+pub(super) const NLMSG_DONE: u16 = 3;
+/// The same in every network namespace.
+pub(super) const LOOPBACK_INDEX: u32 = 1;
+/// `AF_NETLINK`; its protocol 0 is `NETLINK_ROUTE`.
+const NETLINK: i32 = 16;
+const NLM_F_REQUEST: u16 = 1;
+const NLM_F_ACK: u16 = 4;
+/// Also the acknowledgement, with the error 0.
+const NLMSG_ERROR: u16 = 2;
+/// The length of `nlmsghdr`.
+const HEADER_LEN: usize = 16;
+
+/// Sends a request, and returns the socket that has the response.
+pub(super) fn ask(kind: u16, flags: u16, body: &[u8]) -> io::Result<Socket> {
+    let mut socket = Socket::new(Domain::from(NETLINK), Type::DGRAM, None)?;
+    // The kernel writes each part of its response before the system call that asks for it returns.
+    socket.set_nonblocking(true)?;
+    let (length, flags) = ((HEADER_LEN + body.len()) as u32, NLM_F_REQUEST | flags);
+    let message =
+        [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], body].concat();
+    socket.write_all(&message)?;
+    Ok(socket)
+}
+
+/// Asks for a change, and returns the kernel's verdict.
+pub(super) fn change(kind: u16, flags: u16, body: &[u8]) -> io::Result<()> {
+    // An error repeats the request.
+    let mut response = [0; 1024];
+    let length = ask(kind, flags | NLM_F_ACK, body)?.read(&mut response)?;
+    let verdict = messages(&response[..length]).find(|(kind, _)| *kind == NLMSG_ERROR);
+    match verdict.and_then(|(_, body)| u32_at(body, 0)) {
+        Some(0) => Ok(()),
+        Some(error) => Err(io::Error::from_raw_os_error(error.cast_signed().wrapping_neg())),
+        None => Err(io::ErrorKind::InvalidData.into()),
+    }
+}
+
+/// The kind and the body of each message in `datagram`.
+pub(super) fn messages(mut datagram: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    std::iter::from_fn(move || {
+        let length = u32_at(datagram, 0)? as usize;
+        let message = (u16_at(datagram, 4)?, datagram.get(HEADER_LEN..length)?);
+        datagram = datagram.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some(message)
+    })
+}
+
+/// The value of the first of the `attributes` that has this `kind`. The two highest bits of a kind are flags.
+pub(super) fn attribute(mut attributes: &[u8], kind: u16) -> Option<&[u8]> {
+    loop {
+        let length = usize::from(u16_at(attributes, 0)?);
+        let value = attributes.get(4..length)?;
+        if u16_at(attributes, 2)? & 0x3fff == kind {
+            return Some(value);
+        }
+        attributes = attributes.get(length.next_multiple_of(4)..)?;
+    }
+}
+
+/// An attribute with its padding.
+pub(super) fn encode(kind: u16, value: &[u8]) -> Vec<u8> {
+    let mut bytes = [&(4 + value.len() as u16).to_ne_bytes()[..], &kind.to_ne_bytes(), value].concat();
+    bytes.resize(bytes.len().next_multiple_of(4), 0);
+    bytes
+}
+
+pub(super) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
+    bytes.get(at..)?.first_chunk().copied().map(u32::from_ne_bytes)
+}
+
+fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
+    bytes.get(at..)?.first_chunk().copied().map(u16::from_ne_bytes)
+}
