@@ -2,10 +2,10 @@
 //! certificates and tokens that root creates for it.
 
 use std::{
-    fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions},
+    fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions, TryLockError},
     io::{self, ErrorKind, Write as _},
     os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use crate::process::uid;
@@ -138,21 +138,12 @@ fn write_atomically(
     mode: Mode,
     commit: impl FnOnce(&Path) -> io::Result<()>,
 ) -> io::Result<()> {
-    let name = path.file_name().ok_or(ErrorKind::InvalidFilename)?;
     let parent = parent(path);
-    let temp_path = parent.join(format!(".{}.draft", name.to_string_lossy()));
-    // May remain after a crash. `create_new` below does not follow a link that was created in between.
-    remove_if_exists(&temp_path)?;
-    let written =
-        OpenOptions::new().write(true).create_new(true).mode(mode as u32).open(&temp_path).and_then(
-            |mut file| {
-                inherit_owner(&file, Some(path), parent);
-                file.write_all(content)?;
-                // The content must be durable before the name.
-                file.sync_all()
-            },
-        );
-    let committed = written.and_then(|()| commit(&temp_path));
+    // Stays open, and so locked, until it has its final name.
+    let (mut file, temp_path) = create_draft(path, mode)?;
+    inherit_owner(&file, Some(path), parent);
+    // The content must be durable before the name.
+    let committed = file.write_all(content).and_then(|()| file.sync_all()).and_then(|()| commit(&temp_path));
     if committed.is_err() {
         // Report the first error.
         let _ = fs::remove_file(&temp_path);
@@ -161,7 +152,64 @@ fn write_atomically(
     File::open(parent)?.sync_all()
 }
 
+/// Creates the temporary file for `path`. A command and a sidecar may write the same file at once, so a draft belongs to whoever
+/// has locked it, and only that one renames or removes it. One that a crash has left has no lock.
+fn create_draft(path: &Path, mode: Mode) -> io::Result<(File, PathBuf)> {
+    let name = path.file_name().ok_or(ErrorKind::InvalidFilename)?.to_string_lossy();
+    for number in 0..MAX_DRAFTS {
+        let suffix = if number == 0 { String::new() } else { format!(".{number}") };
+        let draft = parent(path).join(format!(".{name}{suffix}.draft"));
+        // Without NONBLOCK, a named pipe would wait for a writer.
+        let flags = NO_FOLLOW | rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
+        match OpenOptions::new().read(true).custom_flags(flags).open(&draft) {
+            Ok(left) if acquire(&left, &draft) => remove_if_exists(&draft)?,
+            Ok(_) | Err(_) => {}
+        }
+        // Does not follow a link.
+        match OpenOptions::new().write(true).create_new(true).mode(mode as u32).open(&draft) {
+            Ok(file) if acquire(&file, &draft) => return Ok((file, draft)),
+            Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
+            Ok(_) | Err(_) => {}
+        }
+    }
+    Err(io::Error::new(ErrorKind::ResourceBusy, "too many programs write this file at once"))
+}
+
+/// Locks `file`. Returns whether nobody else has, and `path` still names it. A file system may have no locks.
+fn acquire(file: &File, path: &Path) -> bool {
+    let inode = |found: io::Result<Metadata>| found.ok().map(|found| found.ino());
+    !matches!(file.try_lock(), Err(TryLockError::WouldBlock))
+        && inode(file.metadata()) == inode(path.symlink_metadata())
+}
+
 /// Flag for opening a file as root in the sidecar's directory, where a link may lead to any file of the machine.
 pub const NO_FOLLOW: i32 = rustix::fs::OFlags::NOFOLLOW.bits().cast_signed();
 
 const GROUP_READ: u32 = 0o040;
+const MAX_DRAFTS: u32 = 64;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writers_of_one_file_all_succeed_and_never_publish_a_part() {
+        let folder = std::env::temp_dir().join(format!("outrigger-writers-{}", std::process::id()));
+        fs::create_dir(&folder).unwrap();
+        let path = folder.join("file");
+        fs::write(folder.join(".file.draft"), "left by a crash").unwrap();
+        std::thread::scope(|scope| {
+            for byte in 0..4 {
+                let path = &path;
+                scope.spawn(move || {
+                    for _ in 0..50 {
+                        replace_private(path, &[byte; 10_000]).unwrap();
+                        assert_eq!(fs::read(path).unwrap().len(), 10_000);
+                    }
+                });
+            }
+        });
+        assert!(!folder.join(".file.draft").exists());
+        fs::remove_dir_all(folder).unwrap();
+    }
+}
