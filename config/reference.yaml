@@ -730,6 +730,9 @@ intentions:
 #   # With `true`, a starting sidecar serves no callers until it has loaded the access rules from the store. With `false`, it
 #   # accepts callers earlier, even those that a rule in the store denies.     restart
 #   wait_for_rules: true
+#   # Public keys of age, for which `outrigger raft snapshot save` encrypts a backup of this sidecar. The secret key of any one
+#   # opens it. A server that joins copies the list. Default: none, and backups are not encrypted; example
+#   backup_recipients: [age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p]
 #   # A voter starts an election after three to four of these intervals without a heartbeat. The value must be at least 1.5 times
 #   # the round-trip time between voters.     restart
 #   election_timeout: 300ms
@@ -771,7 +774,7 @@ admin: # The admin API, and the port for metrics and probes
   # operator_token: "ed25519:…"
   # With `true`, only root and the user that runs the sidecar can make changes without a token. In the store, other users of this
   # machine without a token can use only the keys that begin with `SERVICE/`, the name of this sidecar's service. The option
-  # `--restrict-admin` of `init` and `join` sets this key.     restart
+  # `--restrict-admin` of `init` and `join` sets this key. A written `false` ends the note `admin-unrestricted`.     restart
   restricted: false
   # # The names that a request may have in its Host header, in addition to localhost and `address`. Default: none.     restart
   # hosts: [admin.internal]

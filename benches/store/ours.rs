@@ -267,6 +267,7 @@ fn params(mode: StoreMode, data_dir: Option<PathBuf>, bind: SocketAddr) -> Param
         keyspaces: Keyspaces::default(),
         strict_servers: false,
         wait_for_rules: true,
+        backup_recipients: Vec::new(),
     }
 }
 

@@ -36,7 +36,9 @@ sidecar:
 servers:
   resources:
     requests: { cpu: 100m, memory: 128Mi }
-  # Keys of the configuration for the servers, such as `mtls: { ca: { leaf_ttl: 11d } }`.
+  # Keys of the configuration for the servers, such as `mtls: { ca: { leaf_ttl: 11d } }`. To encrypt backups, create a
+  # recovery key with `age-keygen`, and put its public half here: `store: { backup_recipients: [age1…] }`. Keep the key itself
+  # neither in the cluster nor with the backups.
   settings: {}
   # For pulling the image of the servers; pods with sidecars use their own.
   imagePullSecrets: []

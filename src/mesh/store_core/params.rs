@@ -38,6 +38,8 @@ pub struct Params {
     pub keyspaces: Keyspaces,
     /// Whether inbound requests are rejected after a start until the rules in the store are read.
     pub wait_for_rules: bool,
+    /// The public keys, in the format of age, for which the command line encrypts a backup.
+    pub backup_recipients: Vec<String>,
 }
 
 /// Role of a node.

@@ -14,7 +14,7 @@ use super::{
     context::Context,
     dashboard,
     endpoints::{ENDPOINTS, EXPLAIN, Handler, INTENTIONS, NAME, TARGETS},
-    guard, inspect, keyring, kv, local_users,
+    guard, inspect, keyring, kv, local_users, masking,
     query::parse_flag,
     raft,
     response::{self, AdminResponse, Author},
@@ -90,7 +90,10 @@ async fn route(
     if needs_trust && !local_users::is_trusted(context, caller, request.headers()).await {
         return Err(local_users::refusal());
     }
-    call_handler(context, caller, (handler, name), request).await
+    let is_masked =
+        masking::applies_to(pattern) && !local_users::is_trusted(context, caller, request.headers()).await;
+    let response = call_handler(context, caller, (handler, name), request).await?;
+    if is_masked { masking::mask(response).await } else { Ok(response) }
 }
 
 async fn call_handler(

@@ -24,6 +24,7 @@ pub mod inspect;
 mod keyring;
 pub mod kv;
 mod local_users;
+mod masking;
 mod members;
 mod mesh;
 pub mod query;

@@ -273,7 +273,7 @@ impl Reloader {
             running.last_reload = Some(LastReload {
                 at,
                 trigger: trigger.as_str(),
-                error: outcome.as_ref().err().map(ToString::to_string),
+                error: outcome.as_ref().err().map(ReloadError::without_lines),
             });
         });
     }

@@ -26,7 +26,7 @@ pub(super) fn serve(changes: &Arc<Changes>, process: &mut Process) {
     let embedded = changes.store.as_ref().and_then(Store::embedded);
     let mut topics = vec![authz_dry_run::METHOD];
     topics.extend(changes.store.iter().flat_map(|_| [shared::STATUS_METHOD, shared::VOTE_METHOD]));
-    topics.extend(embedded.iter().flat_map(|_| OF_LEADER));
+    topics.extend(embedded.iter().flat_map(|_| OF_LEADER.into_iter().chain([shared::RECOLLECTION_METHOD])));
     for topic in topics {
         let (own, state) = (Arc::clone(&answers), Arc::clone(&changes.state));
         let answer = move |question| Arc::clone(&own).answer(topic, question);
@@ -53,6 +53,7 @@ impl Answers {
         let Changes { state, reload, registry, observations, .. } = &*self.changes;
         match topic {
             shared::STATUS_METHOD => shared::answer_status(state, &question).await,
+            shared::RECOLLECTION_METHOD => shared::answer_recollection(state, &question).await,
             shared::VOTE_METHOD => self.voter.answer(question).await,
             canary::COUNTS_METHOD => {
                 observations.progress.record_query(clock::now());

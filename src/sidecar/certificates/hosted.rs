@@ -80,6 +80,10 @@ impl Hosted {
             };
             process.spawn_until(Phase::Stopped, "list of machines", list.follow());
         }
+        if let Some(members) = members.clone().filter(|_| replica.is_some()) {
+            let answering = crate::delivery::answer_requests(location.dir.clone(), signer.clone(), members);
+            process.spawn_until(Phase::Stopped, "delivery of revocations", answering);
+        }
         let tasks = replica
             .as_ref()
             .map(|replica| Arc::new(Tasks::new(replica.store.clone(), Arc::clone(&authority))));

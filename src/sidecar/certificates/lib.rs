@@ -12,6 +12,7 @@ mod builtin;
 mod clocks;
 mod copy;
 mod deadlines;
+mod delivery;
 pub mod files;
 mod hosted;
 pub mod identity;
@@ -64,6 +65,7 @@ const MAX_PENDING_REQUESTS: usize = 4;
 pub use self::{
     admin_handlers::CertificateHandlers,
     announcement::{Announcement, follow_trust},
+    delivery::deliver_record,
     hosted::Hosted,
     removal::{RemovalError, Remover},
     server_list::ServerListFollower,

@@ -23,7 +23,7 @@ use outrigger_identity::{
     random_bytes,
 };
 use outrigger_membership::{GossipKey, Handle, KeyringError, KeyringReport, RemovedMachine};
-use outrigger_process::state::AbsentMachine;
+use outrigger_process::{cut_off, state::AbsentMachine};
 use outrigger_rt::clock;
 use outrigger_store::{EmbeddedStore, Store};
 use outrigger_store_core::operator_command::{MembershipError, OperatorCommand};
@@ -113,9 +113,13 @@ impl Remover {
             view.members.iter().filter(|member| !member.state.is_live() && !view.is_replaced(member));
         let missed: BTreeSet<String> =
             absent.filter_map(|member| Some(member.facts.as_ref()?.node.to_string())).collect();
+        let mut failed = keys.failed.clone();
+        let cut_off =
+            cut_off::members(&view, |facts| keys.failed.iter().all(|(node, _)| *node != facts.node)).await;
+        failed.extend(cut_off.iter().map(|facts| (Arc::clone(&facts.node), cut_off::REASON.to_owned())));
         Ok(RemovalReport {
             removed: true,
-            failed: keys.failed.iter().map(failure).collect(),
+            failed: failed.iter().map(failure).collect(),
             missed: missed.into_iter().collect(),
             knows: target.knowledge(self).await?,
             ..report

@@ -10,7 +10,7 @@ use http::StatusCode;
 use tokio::sync::watch;
 
 use crate::{
-    backend::{EntryWarnings, MinuteCounts, SharedBackend, SidecarsQuery, Silence, VoteResult},
+    backend::{EntryWarnings, MinuteCounts, Recollection, SharedBackend, SidecarsQuery, Silence, VoteResult},
     http::state::rollout::ended_by_write,
     leader::{Observations, health, touched::TrafficSurvey},
     route_list,
@@ -192,6 +192,10 @@ impl SharedBackend for Changes {
         Box::pin(async move {
             Ok(shared::query_sidecars(&self.state, &self.calls, self.store.as_ref(), query).await)
         })
+    }
+
+    fn before_restore(self: Arc<Self>) -> ReportFuture<Option<Recollection>> {
+        Box::pin(async move { shared::recollect(&self.state, &self.calls).await })
     }
 
     fn canary_progress(self: Arc<Self>) -> ReportFuture<BTreeMap<String, StepProgress>> {

@@ -63,6 +63,21 @@ impl Audience {
         )
     }
 
+    /// Whether its entries are known.
+    pub(crate) fn is_known(&self) -> bool {
+        !self.entries.is_empty()
+    }
+
+    /// Whether one of its entries says who may call the member with `facts`, or which hosts that may call.
+    pub(crate) fn has_access_of(&self, Facts { service, node, tags, endpoint, .. }: &Facts) -> bool {
+        let is_of_access = |entry: &&Record| match entry.kind {
+            RecordKind::Intention => endpoint.is_some(),
+            _ => entry.has_egress() && (entry.is_default() || entry.name == *service),
+        };
+        let mut entries = self.entries.iter().filter(is_of_access);
+        entries.any(|entry| entry.may_apply_to(&self.succession, service, node, tags))
+    }
+
     /// Whether the member with `facts` belongs to it.
     pub(crate) fn includes(&self, Facts { service, node, tags, .. }: &Facts) -> bool {
         self.entries.is_empty()

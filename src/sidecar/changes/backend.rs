@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use outrigger_admin::ReportFuture;
-use outrigger_api::shared::{Poll, RequestFilter, SidecarList, SidecarTraffic, StepProgress};
+use outrigger_api::shared::{BeforeRestore, Poll, RequestFilter, SidecarList, SidecarTraffic, StepProgress};
 use outrigger_api::sidecar::ConfigFindings;
 use outrigger_store::Store;
 use outrigger_store_core::key::Revision;
@@ -57,6 +57,8 @@ pub trait SharedBackend: Send + Sync + 'static {
     fn is_equivalent(&self, key: &str, one: &Bytes, other: &Bytes) -> bool;
     /// Status of the shared configuration on all sidecars.
     fn sidecars(self: Arc<Self>, query: SidecarsQuery) -> ReportFuture<SidecarList>;
+    /// What the members knew before the store was last restored; `None` if nobody has kept anything.
+    fn before_restore(self: Arc<Self>) -> ReportFuture<Option<Recollection>>;
     /// Progress of canaries, by service, and of rollouts, by key, from the leader of the store.
     fn canary_progress(self: Arc<Self>) -> ReportFuture<BTreeMap<String, StepProgress>>;
     /// Tags of the instances of `service` that can take requests, as far as this sidecar knows.
@@ -85,6 +87,19 @@ pub struct SidecarsQuery {
     pub wait: Duration,
     /// Whether to ask only the sidecars that the change at `revision` concerns.
     pub is_for_change: bool,
+}
+
+/// The newest shared configuration that a member had before a restore, without canaries.
+#[derive(Clone, Debug, Default)]
+pub struct Recollection {
+    /// Its revision in the lost store.
+    pub revision: Revision,
+    /// The texts by their keys.
+    pub entries: BTreeMap<String, String>,
+    /// Who had it, and who did not.
+    pub witnesses: BeforeRestore,
+    /// Set if it rests on the word of one service, against that of another.
+    pub doubt: Option<String>,
 }
 
 /// The result of [`SharedBackend::check_all_shared`].

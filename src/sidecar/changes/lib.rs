@@ -36,3 +36,8 @@ pub use self::{
     refusal::summary as refusal_summary,
     shared::verdict::MAX_WAIT as MAX_VOTE_WAIT,
 };
+
+/// Returns `text`, such as `*/shop`, as it stands in the default name of a rule. Service names have no slash, so `/any` is unique.
+pub fn rule_name(text: &str) -> String {
+    text.replace('*', "/any").replace("://", "/")
+}

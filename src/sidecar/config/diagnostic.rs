@@ -116,10 +116,12 @@ impl Findings {
         Self::placed(file, text, root, Self::redacted(root, report))
     }
 
-    /// The findings of `report` without the substituted values of `root`, and the number of dropped ones.
+    /// The findings of `report` without the secret and the substituted values of `root`, and the number of dropped ones.
     pub(super) fn redacted(root: Option<&Node>, report: Report) -> (Vec<Finding>, usize) {
         let (findings, dropped) = report.finish();
-        let substituted = root.filter(|_| !findings.is_empty()).map(redact::substituted).unwrap_or_default();
+        let secrets = |root| [redact::substituted(root), redact::written(root)].concat();
+        let mut substituted = root.filter(|_| !findings.is_empty()).map(secrets).unwrap_or_default();
+        substituted.retain(|(_, value)| !value.is_empty());
         (findings.into_iter().map(|finding| redact::finding(finding, &substituted)).collect(), dropped)
     }
 

@@ -6,6 +6,7 @@ use rustc_hash::FxHashSet;
 use serde_json::Value;
 
 use super::{Config, effective::document, sections::services};
+use outrigger_api::params::AdminParams;
 use outrigger_directory::DirectoryParams;
 use outrigger_membership::{self as membership};
 use outrigger_policy::route::RouteParams;
@@ -36,7 +37,7 @@ const RESTART_KEYS: [&str; 20] = [
 ];
 
 /// Exceptions from [`RESTART_KEYS`] that are applied immediately.
-const HOT_RELOAD_KEYS: [&str; 2] = ["mesh.weight", "mesh.route_by_name"];
+const HOT_RELOAD_KEYS: [&str; 3] = ["mesh.weight", "mesh.route_by_name", "store.backup_recipients"];
 
 /// Paths of changed keys, without values, which may be secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -97,7 +98,11 @@ impl Config {
             (Some(running), Some(new)) => Some(membership::Params { weight: new.weight, ..running.clone() }),
             (running, _) => running.clone(),
         };
-        self.store.clone_from(&running.store);
+        if let Some((new, store)) =
+            std::mem::replace(&mut self.store, running.store.clone()).zip(self.store.as_mut())
+        {
+            store.backup_recipients = new.backup_recipients;
+        }
         self.kubernetes.clone_from(&running.kubernetes);
         self.listeners.mtls.max_handshakes = running.listeners.mtls.max_handshakes;
         if self.listeners.inbound.is_none() && running.listeners.inbound.is_some() {
@@ -111,7 +116,8 @@ impl Config {
         self.listeners.transparent = running.listeners.transparent;
         self.listeners.preserve_source = running.listeners.preserve_source;
         self.directory.passthrough.clone_from(&running.directory.passthrough);
-        self.admin.clone_from(&running.admin);
+        self.admin =
+            AdminParams { is_open_on_purpose: self.admin.is_open_on_purpose, ..running.admin.clone() };
         self.directory.trust_domain.clone_from(&running.directory.trust_domain);
         self.directory.local.name.clone_from(&running.directory.local.name);
         self.telemetry.access_log.sink.clone_from(&running.telemetry.access_log.sink);

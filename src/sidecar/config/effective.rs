@@ -46,7 +46,7 @@ fn masked_document(bundle: &Config) -> Value {
     for pointer in &bundle.masked {
         mask::value_at(&mut document, pointer);
     }
-    mask::secret_headers(&mut document);
+    mask::mask_secret_headers(&mut document);
     // These are also masked if they are written in the file itself.
     mask::value(&mut document, "/admin/token");
     mask::value(&mut document, "/mesh/gossip_key");

@@ -17,7 +17,11 @@ pub fn common_settings(config: &Config) -> BTreeMap<String, Value> {
     changed.filter_map(|pointer| Some(((*pointer).to_owned(), own.pointer(pointer)?.clone()))).collect_map()
 }
 
-const POINTERS: [&str; 11] = [
+/// The JSON pointer of the keys for which backups are encrypted.
+pub const BACKUP_RECIPIENTS: &str = "/store/backup_recipients";
+
+const POINTERS: [&str; 12] = [
+    BACKUP_RECIPIENTS,
     "/mesh/cluster",
     "/mesh/profile",
     "/mtls/ca/leaf_ttl",

@@ -60,9 +60,9 @@ pub use diff::Diff;
 pub use effective::{effective_json, effective_yaml};
 pub use environment::{Environment, ProcessEnvironment};
 pub use form::is_name;
-pub use inherited::common_settings;
+pub use inherited::{BACKUP_RECIPIENTS, common_settings};
 pub use json_schema::json_schema;
-pub use mask::is_secret_header;
+pub use mask::{MASK, is_secret_header, mask_rule_headers, mask_secret_headers};
 pub use overlay::{
     ALL_SERVICES, Approval, Base, CLUSTER_FACTOR, CONSUMER_ROUTES, CanaryTarget, CombinedConfig, Document,
     KnownServices, MAX_RECORD_BYTES, MAX_RECORDS, Place, PodNeeds, Record, RecordKind, RecordStatus,
@@ -76,6 +76,7 @@ pub use report::Severity;
 pub use sections::otel_variables::span_batches;
 pub use settings::SETTINGS_VARIABLE;
 pub use source::{Debounce, FileSource, Fingerprint, Text};
+pub use suggest::closest;
 
 /// A parsed and validated configuration file.
 #[derive(Clone, Debug)]

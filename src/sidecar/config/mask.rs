@@ -1,12 +1,14 @@
-//! Masks secrets in the effective configuration.
+//! Masks secrets in the effective configuration and in shared entries.
 
 use serde_json::Value;
 
-/// Placeholder for secrets.
-pub(super) const MASK: &str = "***";
+use outrigger_telemetry::access_log::is_secret;
 
-/// Keys whose value maps header names to header values.
-pub(super) const HEADER_KEYS: [&str; 3] = ["set", "add", "headers"];
+/// Placeholder for secrets.
+pub const MASK: &str = "***";
+
+/// Keys whose value has headers or query parameters with their values.
+pub(super) const HEADER_KEYS: [&str; 4] = ["set", "add", "headers", "query"];
 
 /// Masks the value at `pointer`, and all values that were inherited from it.
 pub(super) fn value_at(document: &mut Value, pointer: &str) {
@@ -67,34 +69,62 @@ pub(super) fn value(document: &mut Value, pointer: &str) -> bool {
     })
 }
 
-/// Masks headers that usually carry secrets, even if they are written in the file itself.
-pub(super) fn secret_headers(value: &mut Value) {
+/// Masks the values of headers and query parameters that usually carry secrets, wherever `value` sets or matches them.
+pub fn mask_secret_headers(value: &mut Value) {
+    headers(value, is_secret_header);
+}
+
+/// Masks all values of headers in the access rules within `value`. Whatever its name is, such a value may let a caller in.
+pub fn mask_rule_headers(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             for (key, value) in fields {
-                if HEADER_KEYS.contains(&key.as_str()) {
-                    mask_secret_names(value);
-                }
-                secret_headers(value);
+                if key == "permissions" { headers(value, |_| true) } else { mask_rule_headers(value) }
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(secret_headers),
+        Value::Array(items) => items.iter_mut().for_each(mask_rule_headers),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
     }
 }
 
-fn mask_secret_names(headers: &mut Value) {
-    let Value::Object(headers) = headers else { return };
-    for (name, value) in headers.iter_mut().filter(|(_, value)| value.is_string()) {
-        if is_secret_header(name) {
-            *value = Value::from(MASK);
+/// Whether a header with this name usually carries a secret. The access log masks the same ones.
+pub fn is_secret_header(name: &str) -> bool {
+    is_secret(&name.to_ascii_lowercase())
+}
+
+fn headers(value: &mut Value, is_masked: fn(&str) -> bool) {
+    match value {
+        Value::Object(fields) => {
+            for (key, value) in fields {
+                if HEADER_KEYS.contains(&key.as_str()) {
+                    named_values(value, is_masked);
+                }
+                headers(value, is_masked);
+            }
         }
+        Value::Array(items) => items.iter_mut().for_each(|item| headers(item, is_masked)),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
     }
 }
 
-/// Whether a header with this lower-case name usually carries a secret.
-pub fn is_secret_header(name: &str) -> bool {
-    ["authorization", "cookie", "key", "token", "secret", "password"].iter().any(|word| name.contains(word))
+/// `list` maps names to values, or has matchers such as `{ name: x-key, exact: a }`.
+fn named_values(list: &mut Value, is_masked: fn(&str) -> bool) {
+    let mask = |(_, value): (&String, &mut Value)| {
+        if value.is_string() || value.is_number() {
+            *value = Value::from(MASK);
+        }
+    };
+    match list {
+        Value::Object(fields) => fields.iter_mut().filter(|(name, _)| is_masked(name)).for_each(mask),
+        Value::Array(matchers) => {
+            for matcher in matchers.iter_mut().filter_map(Value::as_object_mut) {
+                if matcher.get("name").and_then(Value::as_str).is_none_or(is_masked) {
+                    matcher.iter_mut().filter(|(key, _)| *key != "name").for_each(mask);
+                }
+            }
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
+    }
 }
 
 #[cfg(test)]
@@ -132,7 +162,7 @@ mod tests {
     fn headers_that_carry_secrets_are_masked_by_their_names() {
         let mut document =
             json!({ "set": { "authorization": "Bearer x", "x-api-key": "y", "x-env": "prod" } });
-        secret_headers(&mut document);
+        mask_secret_headers(&mut document);
         assert_eq!(document, json!({ "set": { "authorization": MASK, "x-api-key": MASK, "x-env": "prod" } }));
     }
 }

@@ -2,9 +2,12 @@
 
 use rustc_hash::FxHashMap;
 
-use super::{Config, mask::MASK};
+use super::{
+    Config,
+    mask::{MASK, is_secret_header},
+};
 use outrigger_api::shared::RouteTarget;
-use outrigger_policy::route::{Action, PrecedenceRow, RouteTable, Target};
+use outrigger_policy::route::{Action, PrecedenceRow, RouteParams, RouteTable, Target, ValueMatch};
 use outrigger_types::{CollectMap as _, is_unsafe_char};
 
 /// Formats one line per route and host, highest precedence first: rank, name, host, path, other conditions.
@@ -59,7 +62,7 @@ pub fn masked_targets(bundle: &Config, index: usize, targets: &[Target]) -> Vec<
     targets.iter().map(describe).collect()
 }
 
-/// Returns the rows of `table`, which has the routes of `bundle`, with substituted values masked.
+/// Returns the rows of `table`, which has the routes of `bundle`, with substituted and secret values masked.
 pub fn precedence(bundle: &Config, table: &RouteTable) -> Vec<PrecedenceRow> {
     let mut secret: FxHashMap<&str, Vec<&str>> = FxHashMap::default();
     for pointer in &bundle.masked {
@@ -72,6 +75,9 @@ pub fn precedence(bundle: &Config, table: &RouteTable) -> Vec<PrecedenceRow> {
     }
     let mut rows = table.precedence();
     for row in &mut rows {
+        if table.route(row.route).is_some_and(|route| matches_secret(route)) {
+            MASK.clone_into(&mut row.conditions);
+        }
         let Some(keys) = secret.get(&*row.name) else { continue };
         for key in keys {
             match key.strip_prefix("match/") {
@@ -87,6 +93,12 @@ pub fn precedence(bundle: &Config, table: &RouteTable) -> Vec<PrecedenceRow> {
         }
     }
     rows
+}
+
+fn matches_secret(RouteParams { matcher, .. }: &RouteParams) -> bool {
+    let headers = matcher.headers.iter().map(|one| (one.name.as_str(), &one.value));
+    let mut all = headers.chain(matcher.query.iter().map(|one| (&*one.name, &one.value)));
+    all.any(|(name, value)| is_secret_header(name) && !matches!(value, ValueMatch::Present(_)))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Hides secrets in the text of a file, because findings quote its lines in logs and in the admin API. `mask.rs` does
 //! the same for the effective configuration.
 
-use std::{ops::Range, sync::LazyLock};
+use std::sync::LazyLock;
 
 use regex::Regex;
 
@@ -28,7 +28,7 @@ static POSSIBLE_SECRET: LazyLock<Option<Regex>> = LazyLock::new(|| {
 pub(super) fn secrets(text: &str, root: Option<&Node>) -> String {
     let mut ranges = Vec::new();
     match root {
-        Some(root) => find(root, "", false, &mut ranges),
+        Some(root) => ranges.extend(written(root).into_iter().map(|(span, _)| span.start..span.end)),
         None => {
             let captures = POSSIBLE_SECRET.iter().flat_map(|pattern| pattern.captures_iter(text));
             ranges.extend(captures.filter_map(|found| Some(found.get(1).or(found.get(2))?.range())));
@@ -41,6 +41,13 @@ pub(super) fn secrets(text: &str, root: Option<&Node>) -> String {
         }
     }
     String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// Returns the values in `root` that are secret because of their key or their form, with their positions.
+pub(super) fn written(root: &Node) -> Vec<(Span, &str)> {
+    let mut found = Vec::new();
+    find(root, "", false, &mut found);
+    found
 }
 
 /// Returns the values in `node` that come from `${env:…}` or `${file:…}`, with their positions.
@@ -65,7 +72,7 @@ pub(super) fn substituted_secrets(node: &Node) -> Vec<&str> {
     of_entries.chain(node.items().iter().flat_map(substituted_secrets)).collect()
 }
 
-/// Makes the texts of a finding safe to print: without control characters, and without the `substituted` values at the
+/// Makes the texts of a finding safe to print: without control characters, and without the secret values at the
 /// positions that it is about.
 pub(super) fn finding(mut finding: Finding, substituted: &[(Span, &str)]) -> Finding {
     let spans: Vec<Span> = finding.secondary.iter().map(|(span, _)| *span).chain([finding.span]).collect();
@@ -97,29 +104,32 @@ fn mask_value(text: &str, value: &str) -> String {
     masked + &text[copied..]
 }
 
-/// Collects the positions of the secret values in `node`, which is the value of `key`.
-fn find(node: &Node, key: &str, is_secret: bool, ranges: &mut Vec<Range<usize>>) {
+/// Collects the secret values in `node`, which is the value of `key`.
+fn find<'n>(node: &'n Node, key: &str, is_secret: bool, found: &mut Vec<(Span, &'n str)>) {
     // A missing value has the position of its key.
     let value = node.scalar().filter(|scalar| scalar.kind != Kind::Null);
-    if value.is_some_and(|value| is_secret || resembles_key(&value.text)) {
-        ranges.push(node.span.start..node.span.end);
-    }
+    let value = value.filter(|value| is_secret || resembles_key(&value.text));
+    found.extend(value.map(|value| (node.span, value.text.as_str())));
     for item in node.items() {
-        find(item, key, is_secret, ranges);
+        find(item, key, is_secret, found);
     }
+    let matched = node.get("name").and_then(Node::scalar).filter(|_| HEADER_KEYS.contains(&key));
+    let matches_secret = matched.is_some_and(|name| is_secret_header(&name.text));
     for entry in node.entries() {
         let name = entry.key.to_ascii_lowercase();
         let is_secret = is_secret
             || SECRET_KEYS.contains(&name.as_str())
             || (HEADER_KEYS.contains(&key) && is_secret_header(&name))
+            || (matches_secret && name != "name")
             || (key, name.as_str()) == ("export", "headers");
-        find(&entry.value, &name, is_secret, ranges);
+        find(&entry.value, &name, is_secret, found);
     }
 }
 
-/// Whether the text is an encryption key (64 hexadecimal digits), perhaps cut short or under a misspelled name.
+/// Whether the text is an encryption key (64 hexadecimal digits) or a recovery key, perhaps cut short or under a misspelled name.
 fn resembles_key(text: &str) -> bool {
-    text.len() >= 60 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+    (text.len() >= 60 && text.bytes().all(|byte| byte.is_ascii_hexdigit()))
+        || text.starts_with("AGE-SECRET-KEY-")
 }
 
 /// Whether the text is one `${…}` and nothing else.

@@ -3,7 +3,7 @@
 /// Returns the candidate closest to `word`, if one is close enough: equal except for case, `-` and `_` (such as
 /// camelCase), known under another name in another tool (`aliases`: foreign → ours), or within an edit distance of a
 /// third of its length.
-pub(super) fn closest<'c>(
+pub fn closest<'c>(
     word: &str,
     candidates: impl IntoIterator<Item = &'c str>,
     aliases: &[(&str, &'static str)],

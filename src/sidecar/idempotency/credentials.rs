@@ -140,7 +140,7 @@ fn header_kind(name: &HeaderName) -> Option<Kind> {
         let is_other = name == header::COOKIE || name == IDEMPOTENCY_KEY || is_about_forgery(text);
         let may_name_user = text.split('-').any(|word| USER_WORDS.contains(&word))
             && !["user-agent", "sec-", "outrigger-"].iter().any(|part| text.contains(part));
-        ((is_secret(name) || may_name_user) && !is_other).then_some(Kind::Secret)
+        ((is_secret(name.as_str()) || may_name_user) && !is_other).then_some(Kind::Secret)
     }
 }
 

@@ -5,6 +5,7 @@
 
 pub mod calls;
 pub mod changes;
+pub mod cut_off;
 pub mod queries;
 pub mod records;
 pub mod reload;

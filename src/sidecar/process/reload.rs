@@ -163,6 +163,27 @@ impl ReloadHandle {
     }
 }
 
+impl ReloadError {
+    /// The text for the status, which all members and their local users can read: without the lines of the file, since nothing
+    /// recognises a secret under a misspelled key.
+    pub fn without_lines(&self) -> String {
+        let text = self.to_string();
+        let lines = text.lines().filter_map(|line| {
+            let Some((gutter, rest)) = line.split_once('|') else { return Some(line.to_owned()) };
+            match gutter.trim() {
+                // Below a line, marks point at the place, and a label follows them.
+                "" => {
+                    let label = rest.trim_start_matches([' ', '^', '-', '|', '_', '/']);
+                    (!label.is_empty()).then(|| format!("{gutter}= {label}"))
+                }
+                number if number.bytes().all(|digit| digit.is_ascii_digit()) => None,
+                _ => Some(line.to_owned()),
+            }
+        });
+        lines.collect::<Vec<_>>().join("\n")
+    }
+}
+
 fn all_invalid(all: &[Findings]) -> ReloadError {
     let rendered = all.iter().map(|findings| findings.render_text(Style::Plain)).collect();
     let errors = all.iter().map(|findings| findings.count(Severity::Error)).sum();

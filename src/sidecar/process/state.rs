@@ -207,7 +207,7 @@ pub struct LastReload {
     pub at: SystemTime,
     /// What caused it.
     pub trigger: &'static str,
-    /// The error, as `outrigger check` prints it; `None` after a success.
+    /// The error, without the lines of the file; `None` after a success.
     pub error: Option<String>,
 }
 

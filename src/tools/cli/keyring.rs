@@ -30,7 +30,7 @@ use outrigger_types::counted;
                   as shown by `keyring ls`.\n\n\
                   Exit codes: 0 all members succeeded, 1 at least one member failed, 2 usage error, 4 cannot\n\
                   reach the sidecar, 5 no such key, or no mesh, 6 access denied, 7 not possible in the current\n\
-                  state.\n\n\
+                  state, 8 after `rm`: at least one member still has the key.\n\n\
                   Examples:\n  \
                   outrigger keyring generate --out new.key\n  \
                   outrigger keyring install --file new.key\n  \
@@ -125,7 +125,9 @@ fn send_change(admin: &AdminArgs, change: &KeyringChange, output: Output) -> Res
             "hint: repeat the command, on a server if firewalls keep members apart; it does not affect members that have already executed it",
         );
     }
-    ensure(report.failed.is_empty(), exit::FAILED)
+    // A member that keeps the key still lets its holders in.
+    let code = if matches!(change, KeyringChange::Remove(_)) { exit::TIMED_OUT } else { exit::FAILED };
+    ensure(report.failed.is_empty(), code)
 }
 
 fn format_table(keys: &GossipKeyList) -> String {

@@ -1,15 +1,17 @@
 //! `outrigger init`: makes this machine the first member of a new mesh.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use super::{
     SERVER_SERVICE, capture,
     file::{AUTHORITY_KEY, ConfigFile, GOSSIP_KEY},
     instance::Placed,
     machine::{self, Machine},
+    recovery_key::RecoveryKey,
     setup::{Origin, Setup, new_secret, write_line},
 };
 use outrigger_authority::joining::{Role, Settings};
+use outrigger_config::BACKUP_RECIPIENTS;
 use outrigger_console::{exit, failure::Failure, output::print_text};
 use outrigger_identity::ca::{Authority, MasterKey, Params, ReplicaNote};
 use outrigger_rt::{clock, files::Existing};
@@ -22,8 +24,8 @@ use outrigger_types::{OperatorKey, TrustDomain};
                         once for a mesh: all other machines use `outrigger join`. It overwrites nothing.\n\n\
                         Exit codes: 0 success, 1 failed, 2 usage error, 3 invalid options, 7 files exist already.\n\n\
                         Examples:\n  \
-                        outrigger init --service shop --app 127.0.0.1:8080\n  \
-                        outrigger init --address mesh-1.internal"
+                        outrigger init --restrict-admin --service shop --app 127.0.0.1:8080\n  \
+                        outrigger init --restrict-admin --recovery-key recovery.key --address mesh-1.internal"
 )]
 pub struct InitArgs {
     /// Name of the application's service; required with --app. Default: mesh-server
@@ -34,6 +36,9 @@ pub struct InitArgs {
     /// Trust domain of the mesh, as in spiffe://NAME/service/web
     #[arg(long, value_name = "NAME", env = "OUTRIGGER_TRUST_DOMAIN", default_value_t = TrustDomain::default())]
     pub(super) trust_domain: TrustDomain,
+    /// Write a new recovery key to this file. Backups are then encrypted, and only that key opens them
+    #[arg(long, value_name = "FILE")]
+    pub(super) recovery_key: Option<PathBuf>,
 }
 
 /// Runs the command.
@@ -48,10 +53,15 @@ pub fn init(args: &InitArgs) -> Result<(), Failure> {
     let ports = placed.write_environment()? + &capture::consequences(&args.machine);
     let layout = args.machine.layout();
     let dir = args.machine.dir.as_ref().map(|dir| format!(" --dir {}", dir.display())).unwrap_or_default();
+    let recovery = match &args.recovery_key {
+        Some(file) => format!("{} (only it opens a backup; {KEEP_AWAY})", file.display()),
+        None => "none, so backups are not encrypted; see `outrigger raft snapshot save --help`".to_owned(),
+    };
     print_text(&format!(
         "founded a mesh; this machine is `{node}`, of the service `{service}`\n  \
          configuration   {}\n  \
-         operator token  {} (keep a copy elsewhere)\n\
+         operator token  {} (keep a copy elsewhere)\n  \
+         recovery key    {recovery}\n\
          {ports}start it:       {}\n\
          add a machine:  outrigger invite SERVICE{dir}\n",
         layout.file().display(),
@@ -64,7 +74,7 @@ pub fn init(args: &InitArgs) -> Result<(), Failure> {
 /// Writes the files of the first member.
 pub(super) fn found(args: &InitArgs, origin: Origin) -> Result<Settings, Failure> {
     args.machine.check_address(&[])?;
-    let InitArgs { service, machine, trust_domain } = args;
+    let InitArgs { service, machine, trust_domain, recovery_key } = args;
     if service.is_none() && machine.app.is_some() {
         return Err(Failure::new(exit::USAGE, "the application has no name")
             .with_hint("name its service with --service NAME or OUTRIGGER_SERVICE"));
@@ -72,6 +82,8 @@ pub(super) fn found(args: &InitArgs, origin: Origin) -> Result<Settings, Failure
     let layout = machine.layout();
     let mut setup = Setup::begin(layout.clone())?;
     let ip = machine.advertised_ip(None)?;
+    let recovery_key = recovery_key.as_ref().map(|file| RecoveryKey::create(file, &layout)).transpose()?;
+    let recipients = |key: &RecoveryKey| (BACKUP_RECIPIENTS.to_owned(), [&*key.recipient].as_slice().into());
     setup.start_writing()?;
     let key = MasterKey::random()?;
     key.write(&layout.state.join(AUTHORITY_KEY))?;
@@ -93,11 +105,13 @@ pub(super) fn found(args: &InitArgs, origin: Origin) -> Result<Settings, Failure
         operator_key: OperatorKey::from_token(&operator).map(|key| key.to_string()),
         role: Role::Founder,
         encrypts_store: false,
-        common: BTreeMap::new(),
+        common: recovery_key.iter().map(recipients).collect(),
         tags: BTreeMap::new(),
     };
     setup.finish(&ConfigFile { settings: &settings, machine, layout: &layout, ip }, origin)?;
+    recovery_key.into_iter().for_each(RecoveryKey::keep);
     Ok(settings)
 }
 
+const KEEP_AWAY: &str = "move it off this server, and never keep it with the backups";
 const DAY: Duration = Duration::from_secs(24 * 3600);

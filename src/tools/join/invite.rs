@@ -162,7 +162,9 @@ fn create(
     let app = if args.service.is_some() { ", and add --app with the address of its application" } else { "" };
     note(format!("invitation {id}: {machines} of `{service}`, until {expires_at}"));
     note(format!("run this on the other machine{app}:"));
-    Ok(format!("outrigger join {servers} {token}\n"))
+    // In the pod of a server, nobody else can reach the admin API.
+    let is_restricted = config.admin.access.is_restricted || config.kubernetes.is_some();
+    Ok(format!("outrigger join {servers} {token}{}\n", if is_restricted { " --restrict-admin" } else { "" }))
 }
 
 /// This server first, since it knows the token first; then the others, so that the line outlasts this machine.

@@ -11,6 +11,7 @@ mod invite;
 mod join;
 mod machine;
 mod platform;
+mod recovery_key;
 mod replication;
 mod setup;
 mod token;

@@ -44,6 +44,8 @@ pub(super) struct Machine {
     /// Only root, the sidecar's user and holders of a token can make changes through the admin API. In the store, the
     /// application can use only the keys that begin with SERVICE/
     #[arg(long, env = "OUTRIGGER_RESTRICT_ADMIN", value_parser = clap::builder::BoolishValueParser::new())]
+    // Scripts add it to the line of `invite`, which may have it already.
+    #[arg(overrides_with = "restrict_admin")]
     pub(super) restrict_admin: bool,
     /// Redirect inbound TCP connections and those to the mesh through the sidecar, and answer DNS queries for
     /// NAME.mesh. With systemd, the service then keeps the firewall rules

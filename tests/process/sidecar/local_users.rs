@@ -140,3 +140,72 @@ async fn a_token_is_not_sent_to_another_users_process_at_the_address_of_the_side
     let received = server.read("received");
     assert!(received.contains("GET /v1/status") && !received.contains(server.read("operator.token").trim()));
 }
+
+#[tokio::test]
+async fn another_user_reads_no_secret_of_a_rule_a_route_or_a_broken_file() {
+    if !has(Need::Root) {
+        return;
+    }
+    let server =
+        Machine::init("s1", &["--restrict-admin", "--service", "shop", "--app", "127.0.0.1:9"]).await;
+    let rule = |to: &str| {
+        format!(
+            "{{ source: web, destination: {to}, action: allow, permissions: [{{ headers: [{{ name: x-team, exact: hunter2 }}] }}] }}"
+        )
+    };
+    let route = "{ service: shop, match: { hosts: [a.example], headers: [{ name: x-api-key, exact: hunter2 }] }, \
+                 headers: { request: { set: { authorization: hunter2 } } } }";
+    let file = server.path("shared.yaml").display().to_string();
+    let entries = format!(
+        "{{ intentions: {{ own: {}, other: {} }}, routes: {{ a: {route} }} }}",
+        rule("shop"),
+        rule("pay")
+    );
+    std::fs::write(&file, entries).unwrap();
+    eventually("the entries are written", async || {
+        (server.run(&["apply", "-f", &file, "--force"]).await.code == 0).then_some(())
+    })
+    .await;
+    assert_eq!(server.succeed(&["state", "at"]).await.matches("hunter2").count(), 4);
+    let paths = server.json("/").await["endpoints"].take();
+    let paths = paths.as_array().unwrap().iter().filter_map(|one| one["path"].as_str());
+    let paths: Vec<&str> = paths.filter(|path| !path.contains('{') && *path != "/v1/mesh/tap").collect();
+    let valid = server.read("outrigger.yaml");
+    for line in [
+        "",
+        "  tokn: hunter2",
+        "  token: hunter2",
+        "  token hunter2",
+        "  token: \"hunter2",
+        "  token: { a: hunter2 }",
+    ] {
+        server.edit(|_| valid.replace("admin:\n", &format!("admin:\n{line}\n")));
+        assert_eq!(server.admin("POST", "/v1/reload", "").await.status == 200, line.is_empty(), "{line}");
+        for path in &paths {
+            let text = server.admin_as_nobody("GET", path, "").await.text();
+            assert!(!text.contains("hunter2"), "{line} {path}: {text}");
+        }
+        let explained = server
+            .admin_as_nobody(
+                "POST",
+                "/v1/explain",
+                r#"{"from": "shop", "method": "GET", "url": "http://a.example/"}"#,
+            )
+            .await;
+        assert!(explained.status == 200 && !explained.text().contains("hunter2"), "{}", explained.text());
+    }
+    assert_eq!(server.admin_as_nobody("GET", "/v1/state", "").await.text().matches("***").count(), 4);
+}
+
+#[tokio::test]
+async fn a_restricted_server_invites_restricted_members_and_an_open_one_can_be_acknowledged() {
+    let server = Machine::init("s1", &["--restrict-admin"]).await;
+    assert!(server.succeed(&["invite", "shop"]).await.contains(" --restrict-admin"));
+    let twice = server.let_join(&["shop"], "shop-1", &["--restrict-admin", "--restrict-admin"]).await;
+    assert!(twice.read("outrigger.yaml").contains("restricted: true"));
+    let open = server.admit(&["web"], "web-1", &[]).await;
+    assert!(open.condition("admin-unrestricted").await.is_some());
+    open.edit(|text| text.replace("admin:\n", "admin:\n  restricted: false\n"));
+    eventually("the note ends", async || open.condition("admin-unrestricted").await.is_none().then_some(()))
+        .await;
+}

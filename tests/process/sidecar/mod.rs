@@ -10,6 +10,7 @@ mod change_votes;
 pub(crate) mod conditions;
 mod connection_views;
 mod drain;
+mod enforcement;
 mod explain;
 pub(crate) mod fixtures;
 mod fuzz_seeds;

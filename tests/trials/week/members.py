@@ -2,7 +2,9 @@
 
 import json
 import os
+import re
 import subprocess
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self
@@ -43,6 +45,12 @@ class Done:
 
     def __str__(self) -> str:
         return f"`{self.command}` exited with {self.code}: {(self.stdout + self.stderr).strip()[-600:]}"
+
+    def misses_only(self, unreachable: Collection[str] = ()) -> bool:
+        """Whether a removal or a revocation is saved, and all members that it names are dead or among `unreachable`."""
+        named = re.findall(r"^(?:FAILED)?  (\S+): (.*)", self.stdout + self.stderr, re.MULTILINE)
+        is_saved = self.code == TIMED_OUT and ("not enforced by" in self.stderr or self.stdout.count("removed `") > 0)
+        return is_saved and bool(named) and all(name in unreachable or why.startswith("it counts as dead") for name, why in named)
 
 
 class JoinedMember(NetworkMember):

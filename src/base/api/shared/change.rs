@@ -54,8 +54,12 @@ pub struct AppliedFiles {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RevertRequest {
-    /// The revision to revert to.
-    pub revision: u64,
+    /// The revision to revert to; required without `before_restore`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
+    /// Takes over the changes that members knew beyond the backup when the store was last restored.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub before_restore: bool,
     /// Keys, or prefixes that end with a slash; empty for all entries.
     #[serde(default)]
     pub only: Vec<String>,
@@ -106,6 +110,24 @@ pub struct SharedChange {
     /// The rollout that brings the change to the sidecars.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutStart>,
+    /// Who has told the entries, in a revert with `before_restore`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub before_restore: Option<BeforeRestore>,
+}
+
+/// The members that were asked what they knew before a restore.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct BeforeRestore {
+    /// The members that had the newest state.
+    pub known_by: Vec<String>,
+    /// The members that had another one.
+    pub differing: Vec<String>,
+    /// The members that are away, did not respond, or run an older release.
+    pub unanswered: Vec<String>,
+    /// The keys that are left alone, because they were changed since the restore.
+    pub changed_since: Vec<String>,
 }
 
 impl Document for SharedChange {

@@ -19,7 +19,8 @@ mod votes;
 pub use self::{
     canaries::{CanaryItem, CanaryList, CanarySettings, StartRequest},
     change::{
-        AppliedFiles, ApplyRequest, EndedRollout, EntryConflict, RevertRequest, SharedChange, SharedRevert,
+        AppliedFiles, ApplyRequest, BeforeRestore, EndedRollout, EntryConflict, RevertRequest, SharedChange,
+        SharedRevert,
     },
     dry_run::{DryRunDecision, DryRunItem, DryRunOutcome, DryRunReport, DryRunRequest, DryRunSidecar},
     entry::{EntryDestination, ListStatus, ListedEntry, QuarantinedEntry, SharedEntry},

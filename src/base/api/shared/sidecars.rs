@@ -44,6 +44,12 @@ pub struct SidecarStanding {
     /// Why it rejects the entry, or did not respond.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    /// Whether the change alters who may call this sidecar, or which hosts it may call. Only with `concerned`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub access: Option<bool>,
+    /// Why a rule that denies stops no call here, although it is applied.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unenforced: Option<String>,
 }
 
 /// An entry that a sidecar rejects.

@@ -135,10 +135,10 @@ impl LoggedField {
 pub const SECRET_HEADERS: [&str; 4] = ["authorization", "proxy-authorization", "cookie", "set-cookie"];
 
 /// Whether a header contains a secret, judging by its name.
-pub fn is_secret(name: &HeaderName) -> bool {
+pub fn is_secret(name: &str) -> bool {
     const WORDS: [&str; 9] =
         ["auth", "cookie", "key", "token", "secret", "passw", "session", "credential", "signature"];
-    WORDS.iter().any(|word| name.as_str().contains(word))
+    WORDS.iter().any(|word| name.contains(word))
 }
 
 #[cfg(test)]
@@ -153,10 +153,10 @@ mod tests {
         for secret in
             names(&SECRET_HEADERS).iter().chain(&names(&["x-api-key", "x-csrf-token", "www-authenticate"]))
         {
-            assert!(is_secret(secret), "{secret}");
+            assert!(is_secret(secret.as_str()), "{secret}");
         }
         for plain in names(&["user-agent", "content-type", "x-tenant", "accept", "referer"]) {
-            assert!(!is_secret(&plain), "{plain}");
+            assert!(!is_secret(plain.as_str()), "{plain}");
         }
     }
 

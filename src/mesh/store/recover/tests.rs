@@ -76,6 +76,7 @@ impl Server {
                 servers: Vec::new(),
                 strict_servers: false,
                 wait_for_rules: true,
+                backup_recipients: Vec::new(),
             },
         });
         let service = service.await.unwrap();

@@ -43,6 +43,7 @@ fn params(mode: StoreMode, expect: usize, allow: &[Writer]) -> Params {
         keyspaces: Keyspaces::new([("sessions".to_owned(), space)].into()),
         strict_servers: false,
         wait_for_rules: true,
+        backup_recipients: Vec::new(),
     }
 }
 

@@ -130,6 +130,10 @@ impl SharedBackend for Fake {
         })
     }
 
+    fn before_restore(self: Arc<Self>) -> ReportFuture<Option<crate::backend::Recollection>> {
+        Box::pin(async { Ok(None) })
+    }
+
     fn canary_progress(self: Arc<Self>) -> ReportFuture<BTreeMap<String, StepProgress>> {
         Box::pin(async { Ok(BTreeMap::new()) })
     }

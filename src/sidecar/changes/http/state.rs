@@ -2,6 +2,7 @@
 //! transaction. `documents` builds the responses.
 
 mod apply;
+mod before_restore;
 mod bundle;
 mod documents;
 pub(super) mod entry;
@@ -32,14 +33,17 @@ pub use self::{
     ownership::APPLIED_PREFIX,
 };
 use super::canary::ROLLOUTS;
-use crate::backend::{SharedBackend, SidecarsQuery};
+use crate::{
+    backend::{SharedBackend, SidecarsQuery},
+    rule_name,
+};
 use outrigger_admin::{
     Problem,
     kv::with_timeout,
     query::{Query, parse_flag},
     response::{self, AdminResponse},
 };
-use outrigger_config::{CLUSTER_FACTOR, MAX_RECORD_BYTES, MAX_RECORDS};
+use outrigger_config::{CLUSTER_FACTOR, MAX_RECORD_BYTES, MAX_RECORDS, closest};
 use outrigger_store::{Historical as _, Level, Readable as _, Scan, Store, StoreError};
 use outrigger_store_core::{
     key::{Key, Revision},
@@ -248,6 +252,14 @@ async fn history_of(
     }
     events.sort_by(|one, other| (one.revision, &one.key).cmp(&(other.revision, &other.key)));
     Ok(events)
+}
+
+impl Entries {
+    /// The name of the entry that somebody probably means who writes `name`, which no entry of `kind` has.
+    fn similar_name(&self, kind: RecordKind, name: &str) -> Option<&str> {
+        let names = self.items.keys().filter_map(|key| key.as_str().strip_prefix(kind.prefix()));
+        closest(&rule_name(name.strip_prefix(kind.prefix()).unwrap_or(name)), names, &[])
+    }
 }
 
 impl HistoryEntry {

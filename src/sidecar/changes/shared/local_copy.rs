@@ -1,8 +1,9 @@
-//! Local copy of the shared configuration in the data directory, for a start without a quorum.
+//! Local copy of the shared configuration in the data directory, for a start without a quorum. When the store is
+//! restored, the last copy from before that is set aside; `recollection` hands it out.
 
 use std::{
     collections::HashMap,
-    fs::File,
+    fs::{self, File},
     io::{self, Read as _},
     path::{Path, PathBuf},
     sync::Arc,
@@ -17,6 +18,7 @@ use outrigger_config::{
 };
 use outrigger_process::records::{SharedRecords, StoredRecord};
 use outrigger_rt::{DrainWatch, Phase, files::replace_private};
+use outrigger_store::Store;
 use outrigger_store_core::key::Revision;
 
 /// The latest applied records; `None` before there are any.
@@ -25,6 +27,7 @@ pub(super) type LatestRecords = watch::Receiver<Option<Arc<SharedRecords>>>;
 /// Version of the file format. Files with another version are ignored.
 const FORMAT: u32 = 1;
 const FILE_NAME: &str = "shared.json";
+const BEFORE_RESTORE: &str = "shared.before-restore.json";
 /// Largest file that is read: each byte of the records may be escaped as six.
 const MAX_FILE_SIZE: u64 = (64 + 6 * CLUSTER_FACTOR as u64) * MAX_RECORD_BYTES as u64;
 
@@ -33,6 +36,19 @@ struct LocalCopy {
     format: u32,
     revision: Revision,
     records: Vec<CopyRecord>,
+    #[serde(default)]
+    origin: Origin,
+}
+
+/// Where a copy comes from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Origin {
+    /// The ID of the store, with its epoch.
+    store: Option<u64>,
+    /// The number of records, and the revision of the newest.
+    summary: (usize, Revision),
+    /// Whether the records are still the first ones after a restore. A second restore then keeps what the first has set aside.
+    is_as_restored: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -49,8 +65,21 @@ pub(super) fn path(bundle: &Config) -> Option<PathBuf> {
     Some(mesh.or(store.data_dir.as_ref())?.join(FILE_NAME))
 }
 
+/// Path of the copy that was set aside.
+pub(super) fn path_before_restore(bundle: &Config) -> Option<PathBuf> {
+    Some(path(bundle)?.with_file_name(BEFORE_RESTORE))
+}
+
 /// Reads the copy; `None` if there is none, or if it is invalid. Blocks.
 pub(super) fn read(path: &Path) -> Option<SharedRecords> {
+    let LocalCopy { revision, records, .. } = read_file(path)?;
+    let record = |CopyRecord { key, value, revision }| {
+        Some(StoredRecord { record: Record::from_key(&key, Bytes::from(value))?, revision })
+    };
+    Some(SharedRecords { revision, items: records.into_iter().filter_map(record).collect() })
+}
+
+fn read_file(path: &Path) -> Option<LocalCopy> {
     let unreadable = |error: String| {
         tracing::error!(file = %path.display(), error = %error, "cannot read the local copy of the shared configuration; using the configuration file only");
         None
@@ -62,12 +91,7 @@ pub(super) fn read(path: &Path) -> Option<SharedRecords> {
         Ok(_) => {}
     }
     match serde_json::from_str::<LocalCopy>(&text) {
-        Ok(LocalCopy { format: FORMAT, revision, records }) => {
-            let record = |CopyRecord { key, value, revision }| {
-                Some(StoredRecord { record: Record::from_key(&key, Bytes::from(value))?, revision })
-            };
-            Some(SharedRecords { revision, items: records.into_iter().filter_map(record).collect() })
-        }
+        Ok(copy @ LocalCopy { format: FORMAT, .. }) => Some(copy),
         Ok(copy) => unreadable(format!("unknown format {}; expected {FORMAT}", copy.format)),
         Err(error) => unreadable(error.to_string()),
     }
@@ -76,7 +100,7 @@ pub(super) fn read(path: &Path) -> Option<SharedRecords> {
 /// Content of the file at a sidecar of `service`. Records over the limits or that are not UTF-8 are omitted, because they
 /// would not be applied either. Canaries and the deny rules for this service are always included, and no number of
 /// records for other services displaces one for this.
-fn encode(records: &SharedRecords, service: &str) -> serde_json::Result<Vec<u8>> {
+fn encode(records: &SharedRecords, service: &str, origin: Origin) -> serde_json::Result<Vec<u8>> {
     let succession = Succession::of(records.items.iter().map(|stored| &stored.record));
     let mut items: Vec<&StoredRecord> = records.items.iter().collect();
     // Like sidecars, leave out the largest policies.
@@ -101,31 +125,69 @@ fn encode(records: &SharedRecords, service: &str) -> serde_json::Result<Vec<u8>>
     };
     let mut copy_records: Vec<CopyRecord> = items.into_iter().filter_map(to_copy_record).collect();
     copy_records.sort_by(|one, other| one.key.cmp(&other.key));
-    serde_json::to_vec(&LocalCopy { format: FORMAT, revision: records.revision, records: copy_records })
+    serde_json::to_vec(&LocalCopy {
+        format: FORMAT,
+        revision: records.revision,
+        records: copy_records,
+        origin,
+    })
 }
 
 /// The limit counts names, while the file contains keys.
 const MAX_FILE_KEYS: usize = MAX_RECORDS * "ratelimits/".len();
 
-/// Writes the latest records whenever they change, until shutdown.
-pub(super) async fn run(path: PathBuf, service: Arc<str>, mut latest: LatestRecords, mut drain: DrainWatch) {
-    let mut is_logged = false;
+/// Replaces the copy at `path` by `records` of `store`. `before` is the origin of that copy, if it is known. Blocks.
+fn write(
+    path: &Path,
+    (records, service): (&SharedRecords, &str),
+    store: Option<u64>,
+    before: Option<Origin>,
+) -> io::Result<Origin> {
+    let before = before.or_else(|| Some(read_file(path)?.origin)).unwrap_or_default();
+    let summary =
+        (records.items.len(), records.items.iter().map(|one| one.revision).max().unwrap_or_default());
+    let is_restored = before.store.zip(store).is_some_and(|(old, new)| old != new);
+    if is_restored && !before.is_as_restored {
+        // A link, so that a crash leaves a copy to start from.
+        let aside = path.with_file_name(BEFORE_RESTORE);
+        let _ = fs::remove_file(&aside);
+        if let Err(error) = fs::hard_link(path, &aside).or_else(|_| fs::copy(path, &aside).map(drop)) {
+            tracing::error!(%error, "cannot keep the shared configuration from before the restore");
+        } else if summary != before.summary {
+            tracing::warn!(
+                "the store was restored, and has other shared entries; `outrigger state revert before-restore --dry-run` \
+                 shows those that it has lost"
+            );
+        }
+    }
+    let is_as_restored = is_restored || (before.is_as_restored && summary == before.summary);
+    let origin = Origin { store: store.or(before.store), summary, is_as_restored };
+    replace_private(path, &encode(records, service, origin)?)?;
+    Ok(origin)
+}
+
+/// Writes the latest records of `store` whenever they change, until shutdown.
+pub(super) async fn run(
+    path: PathBuf,
+    service: Arc<str>,
+    (store, mut latest): (Store, LatestRecords),
+    mut drain: DrainWatch,
+) {
+    let (mut is_logged, mut origin) = (false, None);
     loop {
         tokio::select! {
-            () = drain.reached(Phase::Stopped) => return,
+            // The last change before a stop is saved, too.
+            biased;
             changed = latest.changed() => if changed.is_err() { return },
+            () = drain.reached(Phase::Stopped) => return,
         }
         let Some(records) = latest.borrow_and_update().clone() else { continue };
-        let (target, service) = (path.clone(), Arc::clone(&service));
-        let write = move || {
-            encode(&records, &service)
-                .map_err(io::Error::from)
-                .and_then(|text| replace_private(&target, &text))
-        };
+        let (target, service, id) = (path.clone(), Arc::clone(&service), store.id());
+        let write = move || write(&target, (&records, &service), id, origin);
         let result =
             outrigger_rt::spawn_blocking(write).await.map_err(io::Error::other).and_then(|result| result);
         match result {
-            Ok(()) => is_logged = false,
+            Ok(written) => (is_logged, origin) = (false, Some(written)),
             // The error is the same as for the last change and already logged.
             Err(_) if is_logged => {}
             Err(error) => {
@@ -154,8 +216,29 @@ mod tests {
         };
         let flood = (0..MAX_RECORDS).map(|at| limit(format!("a{at}"), "web"));
         let items = flood.chain([limit("z".to_owned(), "shop")]).collect();
-        let text = encode(&SharedRecords { revision: Revision(1), items }, "shop").unwrap();
+        let text =
+            encode(&SharedRecords { revision: Revision(1), items }, "shop", Origin::default()).unwrap();
         let copy: LocalCopy = serde_json::from_slice(&text).unwrap();
         assert_eq!(copy.records.last().unwrap().key, "ratelimits/z");
+    }
+
+    #[test]
+    fn a_restore_sets_the_copy_aside_and_a_second_one_replaces_that_only_after_a_change() {
+        let directory = std::env::temp_dir().join(format!("outrigger-aside-{}", std::process::id()));
+        fs::create_dir_all(&directory).unwrap();
+        let aside_after = |store, revision| {
+            let record = Record::new(RecordKind::Route, "a".into(), "service: api".into());
+            let revision = Revision(revision);
+            let records = SharedRecords { revision, items: vec![StoredRecord { record, revision }] };
+            write(&directory.join(FILE_NAME), (&records, "shop"), store, None).unwrap();
+            read(&directory.join(BEFORE_RESTORE)).map(|aside| aside.revision.0)
+        };
+        assert_eq!([aside_after(Some(1), 5), aside_after(None, 8), aside_after(Some(1), 9)], [None; 3]);
+        assert_eq!(
+            [aside_after(Some(2), 5), aside_after(Some(3), 3), aside_after(Some(3), 70)],
+            [Some(9); 3]
+        );
+        assert_eq!(aside_after(Some(4), 5), Some(70));
+        fs::remove_dir_all(directory).unwrap();
     }
 }

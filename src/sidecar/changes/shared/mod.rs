@@ -10,6 +10,7 @@ mod neighbours;
 mod no_effect;
 mod older_release;
 mod recent_changes;
+mod recollection;
 pub(crate) mod rollouts;
 mod route_effect;
 mod rule_effect;
@@ -29,6 +30,7 @@ use tokio::sync::watch;
 use self::{client_admission::SavedRules, store_to_workers::Follower};
 pub use self::{
     neighbours::{instances, known_services},
+    recollection::{RECOLLECTION_METHOD, answer as answer_recollection, recollect},
     sidecar_status::{STATUS_METHOD, answer as answer_status, query_all as query_sidecars},
     view::{applied_entry, intentions, list_status, policies, rate_limits, routes_elsewhere},
     vote::{VOTE_METHOD, Voter, shutting_down},
@@ -58,8 +60,8 @@ pub fn start(
     let bundle = process.state.running().bundle;
     let (persist_tx, latest) = watch::channel(None);
     if let Some(path) = local_copy::path(&bundle) {
-        let copying =
-            local_copy::run(path, Arc::clone(&bundle.directory.local.name), latest, process.drain.watch());
+        let service = Arc::clone(&bundle.directory.local.name);
+        let copying = local_copy::run(path, service, (store.clone(), latest), process.drain.watch());
         process.tasks.spawn("local copy of the shared configuration", copying);
     } else {
         tracing::warn!(

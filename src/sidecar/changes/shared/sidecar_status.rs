@@ -10,8 +10,10 @@ use super::neighbours::other_sidecars;
 use crate::{audience::Audience, backend::SidecarsQuery, pods::PodView};
 use outrigger_api::shared::{LeftOutEntry, SidecarList, SidecarStanding};
 use outrigger_membership::{Facts, Member};
+use outrigger_policy::authz::{EnforcementMode, Intentions};
 use outrigger_process::{
     calls::{CallError, MemberCalls},
+    cut_off,
     queries::{Question, reply},
     records::{RecordState, SharedRecord, SharedView},
     state::{ProcessState, Running},
@@ -73,6 +75,9 @@ struct SidecarStatus {
     /// Why it does not get beyond `revision`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     obstacle: Option<String>,
+    /// Why a rule that denies stops no call there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    unenforced: Option<String>,
 }
 
 /// Responds to another sidecar.
@@ -87,6 +92,7 @@ async fn wait_for_status(state: &ProcessState, request: &StatusRequest) -> Sidec
         "its firewall does not redirect calls to other hosts yet; `outrigger status` there says why";
     let started = clock::now();
     let status = wait_for_revision(state, request).await;
+    let status = SidecarStatus { unenforced: unenforced(&state.running(), request), ..status };
     while let Some(pending) = pending_list(&state.running(), request) {
         if clock::now().since(started) >= Duration::from_millis(request.wait_ms) {
             let revision = Revision(pending.min(request.revision).0.saturating_sub(1));
@@ -95,6 +101,19 @@ async fn wait_for_status(state: &ProcessState, request: &StatusRequest) -> Sidec
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     status
+}
+
+/// Why denials stop no call here: none at all, or those that `request` is about.
+fn unenforced(Running { bundle, shared, .. }: &Running, request: &StatusRequest) -> Option<String> {
+    if matches!(&bundle.directory.intentions, Intentions::Configured(rules) if rules.mode == EnforcementMode::Audit)
+    {
+        return Some("it has `intentions.mode: audit`, and rejects no call".to_owned());
+    }
+    let mut written = shared.records.iter().filter(|one| one.revision == request.revision);
+    let in_vain = written.find(|one| {
+        one.record.kind == RecordKind::Intention && bundle.denies_in_vain(&one.record.name) == Some(true)
+    })?;
+    Some(format!("the ports of `{}` stay open there", in_vain.record.name))
 }
 
 /// The revision of the policy whose list is not enforced yet, if `request` is about it.
@@ -136,6 +155,7 @@ fn local_status(view: &SharedView, key: Option<&str>) -> SidecarStatus {
         state: found.map(|record| record.state.as_str().to_owned()),
         left_out: records().filter_map(left_out).take(MAX_REJECTED).collect(),
         obstacle: None,
+        unenforced: None,
     }
 }
 
@@ -147,7 +167,9 @@ pub async fn query_all(
     query: SidecarsQuery,
 ) -> SidecarList {
     let audience = audience(state, store, &query).await;
-    let SidecarsQuery { key, revision, wait, .. } = query;
+    let SidecarsQuery { key, revision, wait, is_for_change } = query;
+    let access =
+        |facts: &Facts| (is_for_change && audience.is_known()).then(|| audience.has_access_of(facts));
     let entries = revision.is_none().then(|| summary(&state.running().shared.records));
     let revision = revision.unwrap_or_else(|| *state.served().borrow());
     let wait_ms = u64::try_from(wait.saturating_sub(NETWORK_MARGIN).as_millis()).unwrap_or(u64::MAX);
@@ -161,19 +183,30 @@ pub async fn query_all(
         others.into_iter().partition(|(_, facts)| !calls.shares_store(facts) || audience.includes(facts))
     });
     let query_member = |(member, facts): (Arc<Member>, Arc<Facts>)| async move {
+        // Nobody calls it, whatever it allows.
+        let is_revoked = is_for_change && calls.view().is_revoked(&member);
         let result = if calls.shares_store(&facts) {
             let body = request_for(state, &facts.service, request);
             Some(calls.ask(&member, STATUS_METHOD, &body, wait.max(NETWORK_MARGIN)).await)
         } else {
             None
         };
-        item((&facts.node, &facts.service), request, result.as_ref())
+        SidecarStanding {
+            access: if is_revoked { Some(false) } else { access(&facts) },
+            ..item((&facts.node, &facts.service), request, result.as_ref())
+        }
     };
     let queries: Vec<_> = asked.into_iter().map(query_member).collect();
-    let (own, mut items) = tokio::join!(wait_for_status(state, request), join_all(queries));
+    let cut_off = cut_off::members(&view, |facts| access(facts) == Some(true));
+    let (own, mut items, cut_off) = tokio::join!(wait_for_status(state, request), join_all(queries), cut_off);
+    items.extend(cut_off.iter().map(|facts| {
+        let silence = Err(CallError::Failed(cut_off::REASON.to_owned()));
+        SidecarStanding { access: Some(true), ..item((&facts.node, &facts.service), request, Some(&silence)) }
+    }));
     items.extend(spared.iter().map(|(_, facts)| elsewhere(facts)));
     let own = item((bundle.node(), &bundle.directory.local.name), request, Some(&Ok(own)));
     let own_facts = view.own.and_then(|own| view.member(own)?.facts.as_ref());
+    let own = SidecarStanding { access: own_facts.and_then(|facts| access(facts)), ..own };
     let is_spared = own_facts.is_some_and(|facts| !audience.includes(facts))
         && matches!(&*own.state, "absent" | "current");
     items.push(if is_spared { SidecarStanding { state: ELSEWHERE.to_owned(), ..own } } else { own });
@@ -185,15 +218,22 @@ async fn audience(state: &ProcessState, store: Option<&Store>, query: &SidecarsQ
     let (shared, key) = (state.running().shared, query.key.as_deref());
     let entry = key.and_then(|key| shared.records.iter().find(|one| one.record.key() == key));
     let entry = entry.filter(|_| query.revision.is_none_or(|revision| revision <= shared.revision));
-    match (entry, store.zip(query.revision).filter(|_| query.is_for_change)) {
-        (Some(entry), _) => Audience::of_entries(vec![entry.record.clone()], &shared),
-        (None, Some((store, revision))) => {
-            let reading =
-                tokio::time::timeout(query.wait, Audience::of_revision(store, revision, key, &shared));
-            reading.await.unwrap_or_else(|_| Audience::everybody())
-        }
-        (None, None) => Audience::everybody(),
+    // A rule may have had another destination, which must drop it. Reading the history of etcd writes to it.
+    let needs_history = |store: &&Store| {
+        entry.is_none_or(|one| {
+            store.embedded().is_some()
+                && matches!(one.record.kind, RecordKind::Intention | RecordKind::Policy)
+        })
+    };
+    if let Some((store, revision)) =
+        store.filter(needs_history).zip(query.revision).filter(|_| query.is_for_change)
+        && let reading = Audience::of_revision(store, revision, key, &shared)
+        && let Ok(audience) = tokio::time::timeout(query.wait, reading).await
+        && audience.is_known()
+    {
+        return audience;
     }
+    Audience::of_entries(Vec::from_iter(entry.map(|one| one.record.clone())), &shared)
 }
 
 /// Status of a sidecar that is not asked, because the entries are for others.
@@ -220,6 +260,7 @@ fn item(
         Some(Ok(status)) => {
             item.revision = Some(status.revision.0);
             item.left_out = Some(status.left_out.clone());
+            item.unenforced.clone_from(&status.unenforced);
             match (&request.key, &status.state) {
                 _ if status.revision < request.revision => {
                     item.reason.clone_from(&status.obstacle);

@@ -255,7 +255,12 @@ fn the_local_copy_round_trips_and_is_readable_only_by_its_owner() {
     runtime.block_on(async {
         let (keep, newest) = watch::channel(None);
         let drain = Drain::default();
-        let task = tokio::spawn(local_copy::run(path.clone(), "web".into(), newest, drain.watch()));
+        let task = tokio::spawn(local_copy::run(
+            path.clone(),
+            "web".into(),
+            (Store::Memory(MemoryStore::new("tests")), newest),
+            drain.watch(),
+        ));
         keep.send_replace(Some(Arc::new(records.clone())));
         let written = async {
             while local_copy::read(&path).is_none() {

@@ -193,7 +193,8 @@ fn destination(record: Option<&SharedRecord>, bundle: &Config) -> String {
 
 /// The keys that limit a rule to some requests, as they are written.
 fn conditions(record: &SharedRecord) -> Map<String, Value> {
-    let rule = record.record.to_json().unwrap_or_default();
+    let mut rule = record.record.to_json().unwrap_or_default();
+    config::mask_secret_headers(&mut rule);
     ["permissions", "role", "claims", "ports", "except"]
         .into_iter()
         .filter_map(|key| Some((key.to_owned(), rule.get(key)?.clone())))

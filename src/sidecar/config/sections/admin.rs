@@ -30,7 +30,7 @@ keys! {
         "metrics_address" => metrics_address: OPTIONAL_ADDRESS; aliases ["prometheus_address"],
         "public_targets" in all.access.has_public_targets: FLAG,
     }
-    rest { access: _ }
+    rest { access: _, is_open_on_purpose: _ }
     later ["dashboard"];
 }
 
@@ -41,9 +41,11 @@ pub(crate) fn read(root: &Fields<'_>, bound: &mut Vec<BindAddress>, report: &mut
         address: EndpointAddress::Tcp(defaults::ADMIN),
         access: Access::default(),
         metrics_address: Some(defaults::METRICS),
+        is_open_on_purpose: false,
     };
     let fields = root.section("admin", ADMIN.section, root.span, report);
     ADMIN.fill(&mut params, &fields, report);
+    params.is_open_on_purpose = fields.get("restricted").is_some() && !params.access.is_restricted;
     let span = fields.span_of("address");
     check_exposure(&params.address, span, fields.get("token"), report);
     if let EndpointAddress::Tcp(address) = params.address {

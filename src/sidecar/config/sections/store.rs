@@ -48,7 +48,7 @@ const REPLICAS: Count = Count(1..=7);
 const TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_secs(3);
 
 /// Keys that only apply to the embedded store.
-const EMBEDDED_ONLY_KEYS: [&str; 10] = [
+const EMBEDDED_ONLY_KEYS: [&str; 11] = [
     "mode",
     "strict_servers",
     "bind",
@@ -59,6 +59,7 @@ const EMBEDDED_ONLY_KEYS: [&str; 10] = [
     "heartbeat",
     "election_timeout",
     "keyspaces",
+    "backup_recipients",
 ];
 
 keys! {
@@ -83,6 +84,8 @@ keys! {
         "strict_servers" => strict_servers: FLAG,
         "keyspaces" => keyspaces: KEYSPACES,
         "wait_for_rules" => wait_for_rules: FLAG,
+        "backup_recipients" => backup_recipients: OptionalList("public keys", text(recipient));
+            aliases ["recipients", "recovery_key"],
     }
     rest { backend: _, data_dir: _, timing: _, thresholds: _, keys: _ }
     check |_, fields, report| {
@@ -122,6 +125,7 @@ pub(crate) fn read(
         keyspaces: Keyspaces::default(),
         strict_servers: false,
         wait_for_rules: true,
+        backup_recipients: Vec::new(),
     };
     // With keys of both backends the file must choose: a wrong guess would leave the data behind.
     let implies_etcd =
@@ -324,6 +328,21 @@ fn keys(fields: &Fields<'_>, report: &mut Report) -> StoreKeys {
 
 fn older_key(node: &Node, report: &mut Report) -> Option<Option<StoreKey>> {
     if node.is(NO_DIR) { Some(None) } else { key(node, report).map(Some) }
+}
+
+/// Reads the form of an age recipient; the command that encrypts verifies its checksum. The text may be a secret key, so the
+/// error does not quote it.
+fn recipient(node: &Node, report: &mut Report) -> Option<String> {
+    const BECH32: &str = "qpzry9x8gf2tvdw0s3jn54khce6mua7l";
+    let scalar = value::text_scalar(node, "a public key", "age1ql3z7h…", report)?;
+    let is_key = |key: &str| key.len() == 58 && key.chars().all(|digit| BECH32.contains(digit));
+    if scalar.text.strip_prefix("age1").is_some_and(is_key) && !scalar.secret {
+        return Some(scalar.text.as_str().to_owned());
+    }
+    error(codes::MALFORMED, node.span, "a recipient of backups is not written as a public key of age")
+        .label("expected `age1` and 58 characters, without `${…}`")
+        .help("`age-keygen -y FILE` prints the public key; never put the secret key on a server")
+        .fail(report)
 }
 
 /// An odd number of servers that vote.

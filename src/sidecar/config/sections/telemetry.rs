@@ -226,7 +226,7 @@ fn field(node: &Node, unmasked: &[HeaderName], report: &mut Report) -> Option<Ve
     for message in [MessageKind::Request, MessageKind::Response] {
         if let Some(name) = text.strip_prefix(message.prefix()) {
             let name = header(node, name, report)?;
-            let is_masked = is_secret(&name) && !unmasked.contains(&name);
+            let is_masked = is_secret(name.as_str()) && !unmasked.contains(&name);
             return Some(vec![LoggedField::Header(LoggedHeader { message, name, is_masked })]);
         }
     }
@@ -279,7 +279,7 @@ fn unmasked_names(fields: &[LoggedField]) -> Vec<&str> {
     for field in fields {
         if let LoggedField::Header(header) = field
             && !header.is_masked
-            && is_secret(&header.name)
+            && is_secret(header.name.as_str())
             && !names.contains(&header.name.as_str())
         {
             names.push(header.name.as_str());

@@ -224,10 +224,11 @@ catalogue! {
             "if this mesh was founded anew, replace these pods, for example with `kubectl rollout restart`; otherwise run `outrigger \
              status` in their sidecars";
         /// The mesh has an operator token, but any local user can still change this service through the admin API. See
-        /// [`admin.restricted`](admin-api.md#other-users-of-the-machine). `status --all` leaves it out.
+        /// [`admin.restricted`](admin-api.md#other-users-of-the-machine). A written `false` ends the note. `status --all`
+        /// leaves it out.
         AdminUnrestricted = "admin-unrestricted", Note, [], Counted,
             "every user of this machine can change who may call this service, drain it, and use the keys of all applications",
-            "set `admin.restricted: true`, and restart the sidecar";
+            "set `admin.restricted: true`, and restart the sidecar; to accept it and end this note, write `false`";
         /// The trace collector [is unavailable or rejects spans](tracing.md#when-the-collector-is-unavailable). The message has the
         /// reason.
         SpanExportFailing = "span-export-failing", Note, [], Counted, "spans do not reach ",

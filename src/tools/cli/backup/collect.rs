@@ -10,6 +10,7 @@ use std::{
 };
 
 use super::{
+    encryption::ENCRYPTED,
     format::{
         ANY_VERSION, CONFIGURATION, Content, ENVIRONMENT, Entry, OPERATOR_TOKEN, Root, ServerFiles, is_name,
         locate,
@@ -246,8 +247,8 @@ fn is_other_backup(path: &Path, metadata: &Metadata) -> io::Result<bool> {
         return Ok(false);
     }
     let mut start = Vec::new();
-    open(path)?.take(ANY_VERSION.len() as u64).read_to_end(&mut start)?;
-    Ok(start == ANY_VERSION || start.starts_with(b"outrigger store "))
+    open(path)?.take(ENCRYPTED.len() as u64).read_to_end(&mut start)?;
+    Ok([ENCRYPTED, ANY_VERSION, b"outrigger store "].iter().any(|known| start.starts_with(known)))
 }
 
 fn open(path: &Path) -> io::Result<fs::File> {

@@ -1,5 +1,6 @@
 //! `outrigger ca`: manages the built-in certificate authority (CA). The CA itself is in `identity::ca`.
 
+mod enforcement;
 mod quorum;
 mod restore;
 mod rotate;
@@ -37,7 +38,8 @@ use outrigger_types::{SpiffeId, TrustDomain, counted, decode_text};
                   stored elsewhere: in the file of --key-file, in OUTRIGGER_CA_KEY (64 hexadecimal digits), or by\n\
                   default next to the directory, as DIR.key.\n\n\
                   Exit codes: 0 success, 1 failed, 2 usage error, 4 cannot reach the sidecar, 5 not found, 6 wrong\n\
-                  key or access denied, 7 not possible in the current state, 8 timeout of the store.\n\n\
+                  key or access denied, 7 not possible in the current state, 8 timeout of the store, or a member may\n\
+                  lack a revocation.\n\n\
                   Examples:\n  \
                   outrigger ca init --trust-domain mesh.local\n  \
                   outrigger ca issue web --node web-1 --out /etc/outrigger/tls\n  \
@@ -185,8 +187,12 @@ pub(super) fn ca(command: &CaCommand) -> Result<(), Failure> {
     };
     print_text(&text);
     match command {
-        CaCommand::Revoke(RevokeArgs { place, .. })
-        | CaCommand::Rotate(rotate::RotateArgs { place, yes: true, .. }) => {
+        CaCommand::Revoke(RevokeArgs { place, .. }) => {
+            let authority = place.open()?;
+            outrigger_join::confirm_replication(&authority)?;
+            enforcement::ensure_enforced(&authority, &place.dir)
+        }
+        CaCommand::Rotate(rotate::RotateArgs { place, yes: true, .. }) => {
             outrigger_join::confirm_replication(&place.open()?)
         }
         _ => Ok(()),

@@ -12,6 +12,7 @@ use serde_json::Value;
 
 pub(crate) use self::files::SharedFiles;
 use super::{
+    enforcement::{AccessChange, ensure_enforced, ensure_last_enforced},
     outcome::{Confirmed, confirm},
     question::QuestionArgs,
     rollout, state,
@@ -43,7 +44,8 @@ use outrigger_types::{CollectMap as _, counted};
                   like the real run. `outrigger check PATH` checks the files without a mesh.\n\n\
                   Exit codes: 0 applied, or nothing to do, 1 failed, 2 usage error, 3 invalid entry, 4 cannot reach\n\
                   the sidecar, 5 no store, 6 access denied, 7 a sidecar rejected the change, or a concurrent\n\
-                  change, 8 timeout: the change may have been applied. With --detailed-exitcode: 0 no differences,\n\
+                  change, 8 a running sidecar does not enforce a change of access, or timeout: the change may have been\n\
+                  applied. With --detailed-exitcode: 0 no differences,\n\
                   1 failed or would be rejected, 2 differences found.\n\n\
                   With --watch the command runs until SIGTERM or SIGINT and then exits with 0. Each error is\n\
                   printed once and the change is retried. Files that cannot be read change nothing.\n\n\
@@ -135,8 +137,11 @@ fn apply_once(args: &ApplyArgs) -> Result<Received<SharedChange>, Failure> {
         args.question.ask(args.output, tried)?;
     }
     let response = send(if args.dry_run { Run::Dry } else { Run::Real })?;
-    print_result(args, &response, &files);
-    votes::ensure_accepted(&response, args.force)?;
+    let enforced = print_result(args, &response, &files);
+    votes::ensure_accepted(&response, args.force).and(enforced)?;
+    if response.items.is_empty() && response.rollout.is_none() && !args.dry_run {
+        ensure_last_enforced(&args.admin, &desired.entries, args.owner.as_deref(), args.wait)?;
+    }
     Ok(response)
 }
 
@@ -226,7 +231,12 @@ fn reason(vote: &Vote, files: &SharedFiles) -> String {
     files.explain(&vote.findings).map_or_else(|| votes::reason(vote), |text| text.trim_end().to_owned())
 }
 
-fn print_result(args: &ApplyArgs, response: &Received<SharedChange>, files: &SharedFiles) {
+/// Fails if a running sidecar does not enforce the change.
+fn print_result(
+    args: &ApplyArgs,
+    response: &Received<SharedChange>,
+    files: &SharedFiles,
+) -> Result<(), Failure> {
     let warnings = files.explain(&response.findings).or_else(|| response.warnings.clone());
     let located = SharedChange { warnings, ..response.document.clone() };
     let confirmed =
@@ -238,6 +248,7 @@ fn print_result(args: &ApplyArgs, response: &Received<SharedChange>, files: &Sha
         args.output
             .print(&confirmed, |_| state::entries(&response.items) + &summary(response, files, args.force));
     }
+    ensure_enforced(confirmed.applied_by.as_ref(), &AccessChange::of_change(response))
 }
 
 /// Returns the votes of the sidecars and the result.

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::change::json::sorted;
 use outrigger_api::shared::{IntentionItem, IntentionList};
+use outrigger_changes::rule_name;
 use outrigger_config::RecordKind;
 use outrigger_console::{
     admin::{AdminArgs, QueryArgs},
@@ -25,7 +26,7 @@ use outrigger_console::{
                   that allow.\n\n\
                   Exit codes: 0 success, 1 failed, 2 usage error, 3 invalid rule, 4 cannot reach the sidecar, 5 no\n\
                   such rule, or no store, 6 access denied, 7 a sidecar rejected the change, or --cas does not match, 8\n\
-                  timeout: the write may have happened.\n\n\
+                  a running sidecar does not enforce the change, or timeout: the write may have happened.\n\n\
                   Examples:\n  \
                   outrigger intentions ls\n  \
                   outrigger intentions allow web --to shop\n  \
@@ -123,10 +124,9 @@ fn write(args: &RuleArgs, action: &str) -> Result<(), Failure> {
     args.writing.write(&args.admin, ("PUT", &path), format!("{rule}\n"))
 }
 
-/// Returns the default name of a rule, such as `web/shop`. Service names have no slash, so `/any` is unique.
+/// Returns the default name of a rule, such as `web/shop`.
 fn default_name(source: &str, to: &str) -> String {
-    let part = |text: &str| text.replace('*', "/any").replace("://", "/");
-    format!("{}/{}", part(source), part(to))
+    format!("{}/{}", rule_name(source), rule_name(to))
 }
 
 /// Formats the rules as a table.

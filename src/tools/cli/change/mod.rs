@@ -3,6 +3,7 @@
 pub(crate) mod apply;
 pub(crate) mod canary;
 mod elsewhere;
+mod enforcement;
 pub(crate) mod intentions;
 mod intentions_test;
 mod json;

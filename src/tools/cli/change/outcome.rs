@@ -32,7 +32,10 @@ pub(super) struct Confirmed<'r, T> {
 #[derive(Serialize)]
 pub(super) struct AppliedBy {
     /// `None` if they were not asked, or the query failed.
-    sidecars: Option<Received<SidecarList>>,
+    pub(super) sidecars: Option<Received<SidecarList>>,
+    /// Whether the query failed.
+    #[serde(skip)]
+    pub(super) is_unknown: bool,
 }
 
 /// Formats the key and the revision of a write.
@@ -50,7 +53,7 @@ pub(super) fn check_applied(
     output: Output,
 ) -> AppliedBy {
     if wait.is_zero() {
-        return AppliedBy { sidecars: None };
+        return AppliedBy { sidecars: None, is_unknown: false };
     }
     let response = sidecars::query_concerned(admin, key, revision, wait);
     if output == Output::Text {
@@ -59,7 +62,7 @@ pub(super) fn check_applied(
             Err(error) => format!("cannot check which sidecars have applied the change: {error}"),
         });
     }
-    AppliedBy { sidecars: response.ok() }
+    AppliedBy { is_unknown: response.is_err(), sidecars: response.ok() }
 }
 
 /// Prints the warnings about a change of several entries, and returns the sidecars that have applied it.

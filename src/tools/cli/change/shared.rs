@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::{
     apply::{self, SharedFiles},
+    enforcement::{AccessChange, ensure_enforced},
     outcome::{Confirmed, check_applied, format_revision, print_warnings},
     question::QuestionArgs,
     state,
@@ -132,10 +133,11 @@ impl WriteArgs {
         }
         let applied_by =
             Some(check_applied(admin, Some(&written.key), written.revision, self.wait, self.output));
+        let enforced = ensure_enforced(applied_by.as_ref(), &AccessChange::of_entry(&written, &body));
         if self.output == Output::Json {
             print_text(&format!("{:#}\n", sorted(&Confirmed { response: &written, applied_by })));
         }
-        Ok(())
+        enforced
     }
 
     fn print_dry_run(

@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 pub(super) use self::format::entries;
 use super::{
+    enforcement::{AccessChange, ensure_enforced},
     outcome::{Confirmed, confirm},
     question::QuestionArgs,
     sidecars, votes,
@@ -18,22 +19,23 @@ use outrigger_api::{
     shared::{RevertRequest, SharedRevert, SharedState},
     store::KeyValue,
 };
-use outrigger_config::{Record, shared_yaml};
+use outrigger_config::{MASK, Record, shared_yaml};
 use outrigger_console::{
     admin::{AdminArgs, QueryArgs, percent_encode},
     failure::Failure,
-    output::print_text,
+    output::{note, print_text},
 };
 use outrigger_rt::clock;
 
 /// Show and revert changes to shared configuration
 #[derive(clap::Subcommand, Debug)]
 #[command(
-    after_help = "MOMENT is a revision, a time (`2026-01-31T14:02`, in UTC), or an age (`10m`, `1d`).\n\n\
+    after_help = "MOMENT is a revision, a time (`2026-01-31T14:02`, in UTC), or an age (`10m`, `1d`). `revert` also\n\
+                  takes `before-restore`: what the members knew beyond a restored backup.\n\n\
                   Exit codes: 0 success, 1 failed, also if the history no longer has the moment, 2 usage error, 3\n\
                   the old entries are no longer valid, 4 cannot reach the sidecar, 5 no such revision or entry, or\n\
-                  no store, 6 access denied, 7 a sidecar rejected the change, or a concurrent change, 8 timeout:\n\
-                  the revert may have happened.\n\n\
+                  no store, 6 access denied, 7 a sidecar rejected the change, or a concurrent change, 8 a running\n\
+                  sidecar does not enforce a change of access, or timeout: the revert may have happened.\n\n\
                   Examples:\n  \
                   outrigger state at 17\n  \
                   outrigger state at 10m -o json\n  \
@@ -42,6 +44,7 @@ use outrigger_rt::clock;
                   outrigger state log\n  \
                   outrigger state revert 17 --dry-run\n  \
                   outrigger state revert 1d --dry-run\n  \
+                  outrigger state revert before-restore --dry-run\n  \
                   outrigger state sidecars\n  \
                   outrigger state revert 17 --only routes/canary"
 )]
@@ -134,9 +137,25 @@ pub(crate) struct RevertArgs {
     /// Time to wait for sidecars to confirm the change; 0s: do not wait
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
     wait: Duration,
-    /// Moment to revert to
+    /// Moment to revert to, or `before-restore`
     #[arg(value_name = "MOMENT")]
-    to: Moment,
+    to: Target,
+}
+
+/// What a revert returns to.
+#[derive(Clone, Debug)]
+enum Target {
+    Moment(Moment),
+    /// The shared configuration that the members had when the store was last restored.
+    BeforeRestore,
+}
+
+impl FromStr for Target {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text == "before-restore" { Ok(Self::BeforeRestore) } else { text.parse().map(Self::Moment) }
+    }
 }
 
 /// Moment in the history.
@@ -211,6 +230,11 @@ pub(crate) fn state(command: &StateCommand) -> Result<(), Failure> {
 fn at(args: &AtArgs) -> Result<(), Failure> {
     let query = args.at.as_ref().map_or_else(String::new, |at| format!("?at={}", at.parameter()));
     let response: Received<SharedState> = args.admin.get(&format!("/v1/state{query}"))?;
+    let masked = format!("\"{MASK}\"");
+    if response.items.iter().filter_map(|item| item.content.value.as_ref()).any(|text| text.contains(&masked))
+    {
+        note("warning: values of headers are masked for this user, so do not apply this output");
+    }
     print_text(&match args.output {
         StateFormat::Json => format!("{:#}\n", sorted(&response)),
         StateFormat::Yaml => {
@@ -228,12 +252,16 @@ fn record(item: &KeyValue) -> Option<Record> {
 
 fn revert(args: &RevertArgs) -> Result<(), Failure> {
     let QueryArgs { admin, output } = &args.asked;
-    let revision = match args.to.revision() {
-        Some(revision) => revision,
-        None => admin.get::<SharedState>(&format!("/v1/state?at={}", args.to.parameter()))?.revision,
+    let revision = match &args.to {
+        Target::BeforeRestore => None,
+        Target::Moment(moment) => Some(match moment.revision() {
+            Some(revision) => revision,
+            None => admin.get::<SharedState>(&format!("/v1/state?at={}", moment.parameter()))?.revision,
+        }),
     };
     let request = RevertRequest {
         revision,
+        before_restore: revision.is_none(),
         only: args.only.clone(),
         if_revision: args.cas,
         message: args.message.clone(),
@@ -250,8 +278,9 @@ fn revert(args: &RevertArgs) -> Result<(), Failure> {
     }
     let response = send(&request)?;
     let applied_by = confirm(&response.change, admin, args.wait, *output);
+    let enforced = ensure_enforced(applied_by.as_ref(), &AccessChange::of_change(&response.change));
     output.print(&Confirmed { response: &response, applied_by }, |_| format::revert(&response));
-    votes::ensure_accepted(&response.change, args.force)
+    votes::ensure_accepted(&response.change, args.force).and(enforced)
 }
 
 #[cfg(test)]

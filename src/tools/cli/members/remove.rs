@@ -21,8 +21,8 @@ use outrigger_console::{
     after_help = "Run it on a server, with the operator token. It bans the machine and its certificates, removes it\n\
                   from the member list and from the servers of the store, and replaces the gossip key. If it is\n\
                   interrupted, run it again.\n\n\
-                        Exit codes: 0 removed, 1 some members have not taken the new key, 2 usage error, 4 cannot reach\n\
-                        the sidecar, 5 no such member, 6 access denied, 7 refused or not confirmed, 8 not finished.\n\n\
+                        Exit codes: 0 removed, 1 failed, 2 usage error, 4 cannot reach the sidecar, 5 no such member, 6 access\n\
+                        denied, 7 refused or not confirmed, 8 not finished, or a member that may run has not taken it.\n\n\
                         Examples:\n  \
                         outrigger members remove web-3\n  \
                         outrigger members remove server-2 --yes"
@@ -73,7 +73,7 @@ pub(super) fn remove(args: &RemoveArgs) -> Result<(), Failure> {
         report = send(true)?;
     }
     output.print(&report, |report| result(report));
-    ensure(report.failed.is_empty(), exit::FAILED)
+    ensure(report.failed.is_empty(), exit::TIMED_OUT)
 }
 
 fn warnings(report: &RemovalReport) -> String {
@@ -99,6 +99,11 @@ fn result(report: &RemovalReport) -> String {
     for failure in failed {
         text += &wrap("FAILED  ", &printable(&format!("{}: {}", failure.node, failure.reason)));
     }
+    let missed: Vec<&str> = missed
+        .iter()
+        .filter(|node| failed.iter().all(|failure| failure.node != **node))
+        .map(String::as_str)
+        .collect();
     if !missed.is_empty() {
         text += &wrap("MISSED  ", &printable(&format!("{} (dead or left)", missed.join(", "))));
     }

@@ -157,7 +157,10 @@ impl Pod {
                         ..self.machine.clone()
                     };
                     let trust_domain = server.trust_domain.clone();
-                    found(&InitArgs { service: Some(service), machine, trust_domain }, Origin::Variables)
+                    found(
+                        &InitArgs { service: Some(service), machine, trust_domain, recovery_key: None },
+                        Origin::Variables,
+                    )
                 }
             };
         }

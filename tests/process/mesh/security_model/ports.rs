@@ -201,6 +201,7 @@ pub(super) async fn can_ask(mesh: &Mesh, party: Party, topic: &str, subject: &st
         "rules/try" => json!({ "from": "web" }),
         "rules/callers" | "health" | "canary/numbers" => json!([]),
         "shared/standing" => json!({ "revision": 0, "wait_ms": 0 }),
+        "shared/before-restore" => json!({ "after": null }),
         "shared/vote" => json!({ "entries": [], "changed": [] }),
         _ => json!({}),
     }

@@ -1,17 +1,19 @@
-"""Runs guides as they are printed, on machines in a test network. Arguments select the guides: `nginx`, `consul` and
-`two_sites`. The first two need the programs of these names. Needs root."""
+"""Runs guides as they are printed, on machines in a test network. Arguments select the guides: `nginx`, `consul`,
+`two_sites` and `backups`. The first two need the programs of these names, and the last one `age`. Needs root."""
 
 import sys
 from collections.abc import Callable
 
 from harness.needs import missing_tools, need_tools, not_tried, skip
 from harness.testnet import missing
+from tools.guides.backups import backups
 from tools.guides.consul import consul
 from tools.guides.nginx import nginx
 from tools.guides.two_sites import two_sites
 
 CASES: dict[str, tuple[Callable[[], None], list[str]]] = {
     "nginx": (nginx, ["nginx", "openssl"]), "consul": (consul, ["consul"]), "two_sites": (two_sites, []),
+    "backups": (backups, ["age", "age-keygen"]),
 }
 
 if __name__ == "__main__":

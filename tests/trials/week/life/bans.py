@@ -25,13 +25,13 @@ def remove_predecessor(world: World, successor: Machine) -> None:
                  *(["--yes"] if successor.is_server else []))
 
 
-def revoke(world: World, member: Machine) -> None:
+def revoke(world: World, member: Machine, *unreachable: str) -> None:
     """Revokes the current certificate of a running member."""
     world.journal.step(f"  revoke the certificate of {member}")
     server = world.a_server()
     # A restore may have made the authority forget that certificate.
     accepted = (0, NOT_FOUND) if world.model.was_restored else (0,)
-    if world.insist(server, "ca", "revoke", "--cert", member.leaf().path, accepted=accepted).code == NOT_FOUND:
+    if world.insist(server, "ca", "revoke", "--cert", member.leaf().path, accepted=accepted, unreachable=unreachable).code == NOT_FOUND:
         world.insist(member, "cert", "renew")
         world.insist(server, "ca", "revoke", "--cert", member.leaf().path)
     world.model.ban(member)

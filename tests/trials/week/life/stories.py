@@ -245,7 +245,7 @@ def revocation_by_neighbour(world: World) -> None:
     world.network.partition([host for host in world.network.hosts if host is not lonely.host], [lonely.host, neighbour.host])
     world.expect(Promise.STEERS, f"{lonely} has lost the servers", lambda: ["it reads the store"] if lonely.has_store() else [])
     begun = time.monotonic()
-    bans.revoke(world, revoked)
+    bans.revoke(world, revoked, lonely.name)
     command_seconds = time.monotonic() - begun
     world.expect(Promise.BANS, f"{lonely} refuses {revoked}",
                  lambda: [] if world.safety.knows(lonely, revoked) else [f"it {revoked.leaf().present(lonely.host).value}"])

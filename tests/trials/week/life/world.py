@@ -141,12 +141,16 @@ class World(NetworkMesh):
             self.journal.note(f"    exit code {done.code} {' | '.join((done.stdout + done.stderr).splitlines())[-400:]}")
         return done
 
-    def insist(self, machine: Machine, *arguments: object, accepted: Sequence[int] = (0,)) -> Done:
-        """Repeats a command that does no harm if it runs twice, until its exit code is accepted."""
+    def insist(self, machine: Machine, *arguments: object, accepted: Sequence[int] = (0,), unreachable: Sequence[str] = ()) -> Done:
+        """Repeats a command that does no harm if it runs twice, until its exit code is accepted. A ban need not have reached
+        dead members, nor those in `unreachable`."""
+        def has_worked(done: Done) -> bool:
+            return done.code in accepted or done.misses_only(unreachable)
+
         deadline = time.monotonic() + self.journal.limit_seconds
-        while (done := self.run(machine, *arguments)).code not in (*accepted, USAGE) and time.monotonic() < deadline:
+        while not has_worked(done := self.run(machine, *arguments)) and done.code != USAGE and time.monotonic() < deadline:
             self.journal.sleep(1)
-        self.journal.verify(Promise.STEERS, done.code in accepted, str(done))
+        self.journal.verify(Promise.STEERS, has_worked(done), str(done))
         return done
 
     def expect(self, promise: str, what: str, trouble: Trouble) -> None:

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http::StatusCode;
 
 use super::{
-    Moment, bundle, entries_within,
+    Entries, Moment, bundle, entries_within,
     plan::{Plan, RACE_LOST, Race},
     proposal::{ApplyMode, Proposal, Vetoes},
     resolve,
@@ -122,7 +122,7 @@ async fn propose(
     // a deletion must be able to mend it. The quota of the store limits what is read.
     let current = entries_within(store, resolve(store, Moment::Now).await?, (usize::MAX, usize::MAX)).await?;
     let mut plan = Plan::new(current);
-    check_present(request, plan.current.items.get(key).map_or(0, |entry| entry.modified.0))?;
+    check_present(request, &plan.current)?;
     let is_unchanged = text.as_ref().is_some_and(|text| plan.has(backend, key, text));
     let ends = RolloutsByKey::read(store).await?.ended_by([key].into_iter().filter(|_| !is_unchanged));
     plan.set(key, text.clone());
@@ -146,11 +146,12 @@ async fn propose(
     Ok(Proposal { plan, extra: None, conflicts: Vec::new(), bundle, document, start: None, mode })
 }
 
-/// Checks what `request` expects of the entry, whose revision is `present`.
+/// Checks what `request` expects of the entry.
 fn check_present(
     EntryRequest { key, text, if_revision, .. }: &EntryRequest,
-    present: u64,
+    current: &Entries,
 ) -> Result<(), Problem> {
+    let present = current.items.get(key).map_or(0, |entry| entry.modified.0);
     if if_revision.is_some_and(|expected| expected != present) {
         let detail = match present {
             0 => format!("there is no key `{key}`"),
@@ -160,7 +161,11 @@ fn check_present(
     }
     match RecordKind::from_key(key.as_str()).filter(|_| text.is_none() && present == 0) {
         Some((kind, name)) => Err(Problem::not_found(format!(
-            "there is no {kind} `{name}` in the store; entries of the configuration file are changed there"
+            "there is no {kind} `{name}` in the store; {}",
+            current.similar_name(kind, name).map_or_else(
+                || "entries of the configuration file are changed there".to_owned(),
+                |similar| format!("did you mean `{similar}`?")
+            )
         ))),
         None => Ok(()),
     }

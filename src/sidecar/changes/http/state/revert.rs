@@ -7,7 +7,8 @@ use http::Request;
 use hyper::body::Incoming;
 
 use super::{
-    Entries, Moment, bundle, entries, history,
+    Entries, Moment, before_restore, bundle, entries, history,
+    ownership::Conflict,
     plan::{Plan, Race},
     proposal::{self, ApplyMode, Proposal, Vetoes},
     resolve,
@@ -20,8 +21,7 @@ use outrigger_store::Store;
 use outrigger_store_core::key::{Key, Revision};
 use outrigger_types::RecordKind;
 
-const EXPECTED: &str =
-    "{\"revision\": 17}, optionally with `only`, `if_revision`, `message`, `dry_run` and `force`";
+const EXPECTED: &str = "{\"revision\": 17} or {\"before_restore\": true}, optionally with `only`, `if_revision`, `message`, `dry_run` and `force`";
 
 /// Handles the request.
 pub(super) async fn handle(
@@ -29,15 +29,37 @@ pub(super) async fn handle(
     store: &Store,
     request: Request<Incoming>,
 ) -> Result<AdminResponse, Problem> {
-    let describe = |body: &RevertRequest| format!("to revision {}", body.revision);
-    proposal::handle(backend, store, request, EXPECTED, describe, |body| propose(store, body)).await
+    let describe = |body: &RevertRequest| match body.revision {
+        Some(revision) => format!("to revision {revision}"),
+        None => "to before the restore".to_owned(),
+    };
+    proposal::handle(backend, store, request, EXPECTED, describe, |body| propose(backend, store, body)).await
 }
 
-async fn propose(store: &Store, request: RevertRequest) -> Result<Proposal, Problem> {
+async fn propose(
+    backend: &Arc<dyn SharedBackend>,
+    store: &Store,
+    request: RevertRequest,
+) -> Result<Proposal, Problem> {
     let message = bundle::validate_message(request.message.as_ref())?;
-    let plan = plan(store, &request).await?;
+    let (mut before_restore, mut doubt) = (None, None);
+    let (current, target) = match (request.revision, request.before_restore) {
+        (Some(revision), false) => {
+            let revision = resolve(store, Moment::At(Revision(revision))).await?;
+            (entries(store, resolve(store, Moment::Now).await?).await?, entries(store, revision).await?)
+        }
+        (None, true) => {
+            let found = before_restore::find(store, before_restore::recollect(backend).await?).await?;
+            (before_restore, doubt) = (Some(found.witnesses), found.doubt);
+            (found.current, found.target)
+        }
+        _ => return Err(Problem::bad_request(format!("expected {EXPECTED}"))),
+    };
+    let plan = plan(store, &request, current, target).await?;
+    let conflicts = plan.keys.first().zip(doubt).map(|(key, doubt)| Conflict::new(key.clone(), doubt));
     let ends = RolloutsByKey::read(store).await?.ended_by(plan.keys.iter());
-    let (document, to) = (SharedChange { ends, ..plan.to_document() }, Some(plan.target.revision.0));
+    let (document, to) =
+        (SharedChange { ends, before_restore, ..plan.to_document() }, Some(plan.target.revision.0));
     let bundle = ChangeNote { order: "revert".to_owned(), message, to, ..ChangeNote::default() };
     let mode = ApplyMode {
         is_dry_run: request.dry_run,
@@ -45,18 +67,36 @@ async fn propose(store: &Store, request: RevertRequest) -> Result<Proposal, Prob
         unknown_names: UnknownNames::Refused,
         vetoes: Vetoes::RejectionOrSilence,
     };
-    Ok(Proposal { plan, extra: None, conflicts: Vec::new(), bundle, document, start: None, mode })
+    Ok(Proposal {
+        plan,
+        extra: None,
+        conflicts: Vec::from_iter(conflicts),
+        bundle,
+        document,
+        start: None,
+        mode,
+    })
 }
 
 /// Determines the differences, and checks that they can be reverted.
-async fn plan(store: &Store, request: &RevertRequest) -> Result<Plan, Problem> {
-    let revision = resolve(store, Moment::At(Revision(request.revision))).await?;
-    let current = resolve(store, Moment::Now).await?;
-    let (current, target) = (entries(store, current).await?, entries(store, revision).await?);
+async fn plan(
+    store: &Store,
+    request: &RevertRequest,
+    current: Entries,
+    target: Entries,
+) -> Result<Plan, Problem> {
     let all: HashSet<&Key> = current.items.keys().chain(target.items.keys()).collect();
     for only in &request.only {
         if !all.iter().any(|key| matches_selector(key, only)) {
-            let detail = format!("`{only}` exists neither at revision {revision} nor now");
+            let similar = RecordKind::from_any_key(only).and_then(|(kind, name)| {
+                let name = current.similar_name(kind, name).or_else(|| target.similar_name(kind, name))?;
+                Some(format!("; did you mean `{}{name}`?", kind.prefix()))
+            });
+            let detail = format!(
+                "`{only}` exists neither at revision {} nor now{}",
+                target.revision,
+                similar.unwrap_or_default()
+            );
             return Err(Problem::not_found(detail));
         }
     }

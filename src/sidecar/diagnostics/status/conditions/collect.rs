@@ -138,7 +138,10 @@ impl<'a> Collector<'a> {
             lacks_descriptors: running.lacks_descriptors,
             has_full_listener: running.has_full_listener,
             // Without an operator, every member may change nearly everything anyway.
-            has_open_admin: is_open && !admin.access.is_restricted && admin.access.operator.is_some(),
+            has_open_admin: is_open
+                && !admin.access.is_restricted
+                && !admin.is_open_on_purpose
+                && admin.access.operator.is_some(),
             capture_gap: self.history.capture_gap,
             // Without the rules, an earlier test says nothing.
             capture_faults: (self.history.tested.report.iter())

@@ -102,8 +102,10 @@ impl WatchState {
         }
         match send_apply(args, &inputs.0, Run::Real) {
             Ok(response) => {
-                if !response.items.is_empty() || !response.ends.is_empty() {
-                    print_result(args, &response, files);
+                if (!response.items.is_empty() || !response.ends.is_empty())
+                    && let Err(unenforced) = print_result(args, &response, files)
+                {
+                    note(unenforced.text);
                 }
                 (self.last_applied, self.rejected) = (Some(inputs), None);
                 Ok(())

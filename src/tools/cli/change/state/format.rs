@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use crate::change::json::sorted;
 use crate::change::votes::{objections, reason};
 use outrigger_api::shared::{
-    ChangeNote, EntryDifference, RequestFigures, RolloutNote, SharedDiff, SharedLog, SharedLogItem,
-    SharedRevert,
+    BeforeRestore, ChangeNote, EntryDifference, RequestFigures, RolloutNote, SharedDiff, SharedLog,
+    SharedLogItem, SharedRevert,
 };
 use outrigger_changes::preview;
 use outrigger_config::Record;
@@ -90,15 +90,44 @@ fn rollout(rollout: &RolloutNote) -> String {
 
 /// Formats the result of a revert, or of its dry run.
 pub(super) fn revert(SharedRevert { to, change }: &SharedRevert) -> String {
+    let witnesses = change.before_restore.as_ref().map(witnesses);
     if change.items.is_empty() {
-        return format!("nothing to do: the state equals revision {to}\n");
+        return match witnesses {
+            Some(witnesses) => {
+                format!("nothing to do: the members know of no change that the store lacks\n{witnesses}")
+            }
+            None => format!("nothing to do: the state equals revision {to}\n"),
+        };
     }
     let last = match change.written {
         Some(written) => format!("\nreverted to revision {to}: revision {written}\n"),
         None => format!("\nwould be reverted to revision {to}; current revision {}\n", change.revision),
     };
     let effect = change.poll.as_ref().map(preview::format_effect).unwrap_or_default();
-    entries(&change.items) + &effect + &last + &objections(change, reason)
+    entries(&change.items) + &effect + &last + &witnesses.unwrap_or_default() + &objections(change, reason)
+}
+
+/// Says on whose word the state before a restore rests.
+fn witnesses(BeforeRestore { known_by, differing, unanswered, changed_since }: &BeforeRestore) -> String {
+    let line = |(what, names): (&str, &Vec<String>)| {
+        (!names.is_empty()).then(|| format!("{what}: {}\n", abridged(names)))
+    };
+    let lines = [
+        ("known to", known_by),
+        ("had another state", differing),
+        ("could not be asked", unanswered),
+        ("changed since the restore, and left alone", changed_since),
+    ];
+    lines.into_iter().filter_map(line).collect()
+}
+
+fn abridged(names: &[String]) -> String {
+    const MAX_NAMED: usize = 10;
+    let shown = names.iter().take(MAX_NAMED).map(cell).collect::<Vec<_>>().join(", ");
+    match names.len().saturating_sub(MAX_NAMED) {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
 }
 
 /// Formats the change of each entry.

@@ -8,26 +8,37 @@ use std::{
 
 use serde::Serialize;
 
-use crate::backup::{self, Content, Entry, ServerFiles};
+use crate::backup::{self, Content, ENCRYPTED, Entry, RecoveryKey, ServerFiles};
 use outrigger_console::{
     exit,
     failure::{Failure, context},
     input::read_file_or_stdin,
-    output::Output,
+    output::{Output, note},
+    secrets,
 };
 use outrigger_store::{Archive, MAX_SNAPSHOT};
 use outrigger_types::counted;
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct InspectArgs {
-    /// Backup file, or `-` for standard input
-    file: PathBuf,
+    #[command(flatten)]
+    backup: BackupArgs,
     /// Print one file of the server instead, such as operator.token
     #[arg(long, value_name = "NAME", conflicts_with = "output")]
     extract: Option<PathBuf>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,
+}
+
+/// A backup, and what opens it.
+#[derive(clap::Args, Debug)]
+pub(super) struct BackupArgs {
+    /// Backup file, or `-` for standard input
+    file: PathBuf,
+    /// File with the key for an encrypted backup, from `init --recovery-key` or `age-keygen`
+    #[arg(long, value_name = "FILE")]
+    recovery_key: Option<PathBuf>,
 }
 
 /// The content of a backup file.
@@ -49,7 +60,7 @@ pub(super) struct Summary<'a> {
 }
 
 pub(super) fn inspect(args: &InspectArgs) -> Result<(), Failure> {
-    let backup = Backup::read(&args.file)?;
+    let backup = Backup::read(&args.backup)?;
     let Some(name) = &args.extract else {
         args.output.print(&backup.summary(), Summary::text);
         return Ok(());
@@ -65,13 +76,15 @@ pub(super) fn inspect(args: &InspectArgs) -> Result<(), Failure> {
 }
 
 impl Backup {
-    pub(super) fn read(file: &Path) -> Result<Self, Failure> {
+    /// Reads and verifies all of it.
+    pub(super) fn read(BackupArgs { file, recovery_key }: &BackupArgs) -> Result<Self, Failure> {
         let name = file.display();
         let bytes =
             read_file_or_stdin(file, MAX_BACKUP + 1).map_err(context(format!("cannot read {name}")))?;
         if bytes.len() as u64 > MAX_BACKUP {
             return Err(Failure::failed(format!("{name} is larger than the maximum size of a backup")));
         }
+        let bytes = decrypted(bytes, file, recovery_key.as_deref())?;
         let (server, store) = backup::split(&bytes).map_err(context(&name))?;
         Ok(Self { store: Archive::read(store).map_err(context(&name))?, server })
     }
@@ -93,6 +106,29 @@ impl Backup {
                 Content::Directory | Content::Link(_) => None,
             })
         })
+    }
+}
+
+/// Returns the content of the backup `file`, which has `bytes`.
+fn decrypted(bytes: Vec<u8>, file: &Path, key_file: Option<&Path>) -> Result<Vec<u8>, Failure> {
+    let name = file.display();
+    match (bytes.starts_with(ENCRYPTED), key_file) {
+        (true, Some(key_file)) => {
+            let what = format!("cannot use {}", key_file.display());
+            let text = secrets::read(key_file, MAX_KEY_FILE).map_err(context(&what))?;
+            RecoveryKey::parse(&text).map_err(context(&what))?.decrypt(&bytes).map_err(context(name))
+        }
+        (true, None) => {
+            let error = format!("nothing was changed: {name} is encrypted, and the recovery key is missing");
+            Err(Failure::new(exit::USAGE, error).with_hint(
+                "add --recovery-key FILE, with the file from `outrigger init --recovery-key` or `age-keygen`",
+            ))
+        }
+        (false, Some(_)) => {
+            note(format!("note: {name} is not encrypted, so the recovery key is not used"));
+            Ok(bytes)
+        }
+        (false, None) => Ok(bytes),
     }
 }
 
@@ -121,5 +157,7 @@ impl Summary<'_> {
 
 /// The largest snapshot, and the files of a server.
 const MAX_BACKUP: u64 = MAX_SNAPSHOT + (1 << 30);
+/// Hundreds of keys with their comments.
+const MAX_KEY_FILE: u64 = 64 << 10;
 /// The end of the year 9999, after which a time cannot be formatted.
 const LAST_TIME_MS: u64 = 253_402_300_799_000;

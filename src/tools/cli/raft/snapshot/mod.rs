@@ -9,7 +9,7 @@ use outrigger_console::failure::Failure;
 /// Back up a server and the store in one file, and restore them
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum SnapshotCommand {
-    /// Save the store and the files of this server, with all keys, in a file that only its owner can read; not encrypted
+    /// Save the store and the files of this server, with all keys, in one file; encrypted if the mesh has a recovery key
     Save(save::SaveArgs),
     /// Show the contents of a backup
     Inspect(inspect::InspectArgs),

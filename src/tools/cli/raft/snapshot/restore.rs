@@ -7,7 +7,7 @@ use std::{
 
 use serde::Serialize;
 
-use super::inspect::Backup;
+use super::inspect::{Backup, BackupArgs};
 use crate::{
     backup::{ServerFiles, Unpacked},
     raft::disk::format_recovered,
@@ -45,8 +45,8 @@ pub(crate) struct RestoreArgs {
     /// Accept the loss of all writes since the backup; required if the disk has a log, or another server runs
     #[arg(long)]
     accept_data_loss: bool,
-    /// Backup file, or `-` for standard input
-    file: PathBuf,
+    #[command(flatten)]
+    backup: BackupArgs,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,
@@ -62,7 +62,7 @@ struct Restored {
 }
 
 pub(super) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
-    let backup = Backup::read(&args.file)?;
+    let backup = Backup::read(&args.backup)?;
     let file = configuration_file(args, backup.server.as_ref())?;
     note_text(&printable_lines(&backup.summary().text()));
     let disk = Disk::from_config(&file);
@@ -169,7 +169,8 @@ fn text(restored: &Restored) -> String {
         lines.push("the files of this server were kept; only the store was restored\n".to_owned());
     }
     lines.push(
-        "rules, routes and `kv` entries are those of the backup: repeat later changes, such as deny rules\n"
+        "rules, routes and `kv` entries are those of the backup, so later deny rules are gone\n\
+         after the start, `outrigger state revert before-restore` takes over what the members knew; --dry-run shows it\n"
             .to_owned(),
     );
     lines.concat() + &format_recovered(&restored.store)

@@ -9,8 +9,11 @@ use std::{
     time::Duration,
 };
 
-use crate::backup::{self, CollectError, Collected};
+use serde_json::Value;
+
+use crate::backup::{self, CollectError, Collected, Recipients};
 use outrigger_api::store::{OMITTED_ENTRIES, StoreStatus};
+use outrigger_config::BACKUP_RECIPIENTS;
 use outrigger_console::{
     admin::AdminArgs,
     exit,
@@ -23,9 +26,13 @@ use outrigger_types::counted;
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Run it on a server, as root. From another machine, the file has only the store.\n\n\
+                  The file is encrypted in the age format for the public keys in `store.backup_recipients` of the\n\
+                  sidecar. `outrigger init --recovery-key FILE` sets that up. Later, run `age-keygen -o recovery.key`\n\
+                  on another machine, and add the public key that it prints to that list on each server. Keep the\n\
+                  recovery key neither on a server nor with the backups.\n\n\
                   Examples:\n  \
                   outrigger raft snapshot save outrigger.backup\n  \
-                  outrigger raft snapshot save - | age --recipient \"$KEY\" >outrigger.backup.age")]
+                  outrigger raft snapshot save - | ssh vault 'cat >outrigger.backup'")]
 pub(crate) struct SaveArgs {
     #[command(flatten)]
     admin: AdminArgs,
@@ -52,6 +59,7 @@ pub(super) fn save(args: &SaveArgs) -> Result<(), Failure> {
         Some(_) => args.admin.or_token_in(layout.operator_token()),
         None => args.admin.clone(),
     };
+    let recipients = recipients(&admin)?;
     let path = if args.stale { "/v1/raft/snapshot?stale" } else { "/v1/raft/snapshot" };
     let download = admin.with_extra_timeout(SAVE_TIME).fetch(path, MAX_SNAPSHOT)?;
     let archive = Archive::read(&download.file).map_err(context("the sidecar sent an invalid snapshot"))?;
@@ -60,6 +68,8 @@ pub(super) fn save(args: &SaveArgs) -> Result<(), Failure> {
 
     let name = args.file.display();
     let bytes = whole.as_ref().unwrap_or(&download.file);
+    let encrypted = recipients.as_ref().map(|all| all.encrypt(bytes)).transpose().map_err(Failure::failed)?;
+    let bytes = encrypted.as_ref().unwrap_or(bytes);
     let saved = format!("revision {}, {}\n", archive.revision, counted(archive.keys, "key"));
     if is_piped {
         io::stdout()
@@ -71,11 +81,15 @@ pub(super) fn save(args: &SaveArgs) -> Result<(), Failure> {
         write(&args.file, bytes).map_err(context(format!("cannot write {name}")))?;
         print_text(&format!("saved {name}: {saved}"));
     }
-    if whole.is_some() {
-        note(
-            "the backup has all keys of this server and is not encrypted: whoever reads it controls the mesh",
-        );
-    }
+    note(match (&recipients, &whole) {
+        (Some(all), _) => format!("encrypted for {}", counted(all.len(), "recovery key")),
+        (None, Some(_)) => format!(
+            "the backup has all keys of this server and is not encrypted: whoever reads it controls the mesh\n{ENCRYPT}"
+        ),
+        (None, None) => {
+            format!("the file is not encrypted, and has all rules, routes and `kv` entries\n{ENCRYPT}")
+        }
+    });
     if let Some(count) = download.header(OMITTED_ENTRIES).filter(|count| *count != "0") {
         let entries = counted(count, "idempotency entry");
         note_text(&format!(
@@ -84,6 +98,15 @@ pub(super) fn save(args: &SaveArgs) -> Result<(), Failure> {
         ));
     }
     Ok(())
+}
+
+/// Asks the sidecar for whom its backups are encrypted. A failure never leads to a backup in plaintext.
+fn recipients(admin: &AdminArgs) -> Result<Option<Recipients>, Failure> {
+    let what = "nothing was saved: `store.backup_recipients` is invalid";
+    let config: Value = admin.get("/v1/config")?;
+    let Some(list) = config.pointer(BACKUP_RECIPIENTS) else { return Ok(None) };
+    let texts: Vec<String> = serde_json::from_value(list.clone()).map_err(context(what))?;
+    Recipients::parse(&texts).map_err(context(what))
 }
 
 /// Returns a backup with `store` and the files of the server that has sent it; `None`, after a note, if they are not here.
@@ -124,5 +147,6 @@ fn write(file: &Path, bytes: &[u8]) -> io::Result<()> {
     written
 }
 
+const ENCRYPT: &str = "  help: to encrypt it, set `store.backup_recipients`; --help says how";
 /// Time for a server to serialize and send a large store, in addition to `--timeout`.
 const SAVE_TIME: Duration = Duration::from_secs(60);

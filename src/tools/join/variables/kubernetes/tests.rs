@@ -77,8 +77,11 @@ impl Cluster {
         let mut cluster = Self::empty();
         let first = cluster.server("outrigger-0", &[]).machine;
         let service = Some("outrigger.mesh".to_owned());
-        found(&InitArgs { service, machine: first, trust_domain: TrustDomain::default() }, Origin::Variables)
-            .unwrap();
+        found(
+            &InitArgs { service, machine: first, trust_domain: TrustDomain::default(), recovery_key: None },
+            Origin::Variables,
+        )
+        .unwrap();
         cluster.start();
         cluster
     }

@@ -1,0 +1,84 @@
+//! Masks values of headers for a client that may only read. Other clients get shared entries as they are written, since they
+//! export and apply them. What no client needs is masked where its document is made.
+
+use bytes::Bytes;
+use http::StatusCode;
+use http_body_util::BodyExt as _;
+use serde_json::Value;
+
+use super::{
+    Problem,
+    endpoints::INTENTIONS,
+    response::{AdminResponse, json},
+};
+use outrigger_config::{MASK, Record, mask_rule_headers, mask_secret_headers};
+use outrigger_rt::run_blocking;
+
+/// Whether the documents at `path` have access rules, or the texts of shared entries.
+pub(super) fn applies_to(path: &str) -> bool {
+    ["/v1/config", INTENTIONS, "/v1/state", "/v1/state/diff"].contains(&path)
+}
+
+/// Returns `response` without those values.
+pub(super) async fn mask(response: AdminResponse) -> Result<AdminResponse, Problem> {
+    if !response.status().is_success() {
+        return Ok(response);
+    }
+    let (head, body) = response.into_parts();
+    let Ok(body) = body.collect().await;
+    run_blocking(|| {
+        let mut document: Value = serde_json::from_slice(&body.to_bytes())
+            .map_err(|_| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "the document cannot be masked"))?;
+        mask_rule_headers(&mut document);
+        document.get_mut("items").and_then(Value::as_array_mut).into_iter().flatten().for_each(mask_texts);
+        Ok(AdminResponse::from_parts(head, json(StatusCode::OK, &document).into_body()))
+    })
+}
+
+/// `item` is a shared entry, or the difference between two of its versions.
+fn mask_texts(item: &mut Value) {
+    let Some(key) = item["key"].as_str().map(str::to_owned) else { return };
+    for pointer in ["", "/before", "/after"] {
+        let Some(version) = item.pointer_mut(pointer).and_then(Value::as_object_mut) else { continue };
+        // An entry that is not UTF-8 is masked as a whole.
+        let encoded = version.remove("value_base64").map(|_| "");
+        if let Some(text) = version.get("value").and_then(Value::as_str).or(encoded) {
+            version.insert("value".to_owned(), mask_entry(&key, text).into());
+        }
+    }
+}
+
+/// Returns the `text` of the shared entry `key` with both kinds of values masked. That of an entry which is not even a mapping
+/// is masked as a whole.
+fn mask_entry(key: &str, text: &str) -> String {
+    let record = Record::from_any_key(key, Bytes::copy_from_slice(text.as_bytes()));
+    let Some(written) = record.and_then(|record| record.to_json()).filter(Value::is_object) else {
+        return Value::from(MASK).to_string();
+    };
+    let mut masked = written.clone();
+    mask_secret_headers(&mut masked);
+    mask_rule_headers(&mut masked);
+    if masked == written { text.to_owned() } else { masked.to_string() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_entry_loses_the_values_that_it_sets_or_matches_and_is_otherwise_shown_as_written() {
+        for (key, text) in [
+            ("routes/a", "headers: { request: { set: { Authorization: hunter2 } } }"),
+            ("routes/a", "match: { headers: [{ name: X-Api-Key, prefix: hunter2 }] }"),
+            ("routes/a", "match: { query: [{ name: token, exact: hunter2 }] }"),
+            ("routes/a", "headers: { request: { set: { authorization: hunter2"),
+            ("intentions/a", "permissions: [{ headers: [{ name: x-team, exact: hunter2 }] }]"),
+            ("intentions/a", "except: { permissions: [{ headers: [{ name: x-team, regex: hunter2 }] }] }"),
+        ] {
+            let masked = mask_entry(key, text);
+            assert!(!masked.contains("hunter2") && masked.contains(MASK), "{masked}");
+        }
+        let plain = "match: { headers: [{ name: x-canary, exact: '1' }] } # why";
+        assert_eq!(mask_entry("routes/a", plain), plain);
+    }
+}

@@ -1,0 +1,141 @@
+//! The exit code of commands that change access, and what an operator sees after a restore.
+
+use std::fs;
+
+use crate::support::{eventually, machine::Machine, sidecar::Directory};
+
+/// A server, and a member of `shop`. Nothing listens for its application.
+async fn mesh() -> (Machine, Machine) {
+    let server = Machine::init("server", &[]).await;
+    let shop = server.admit(&["shop"], "shop-1", &["--app", "127.0.0.1:9"]).await;
+    insist(&server, &["intentions", "allow", "web", "--to", "shop"]).await;
+    (server, shop)
+}
+
+async fn insist(machine: &Machine, command: &[&str]) -> String {
+    let attempt = async || Some(machine.run(command).await).filter(|outcome| outcome.code == 0);
+    eventually(&format!("{}: {command:?}", machine.node), attempt).await.text
+}
+
+async fn fails_to_enforce(server: &Machine, command: &[&str], why: &str) {
+    let outcome = server.run(command).await;
+    let named = format!("not enforced by: shop-1: {why}");
+    assert!(outcome.code == 8 && outcome.text.contains(&named), "{command:?}: {outcome:?}");
+}
+
+async fn rules(machine: &Machine) -> Vec<String> {
+    let items = machine.json("/v1/intentions").await["items"].take();
+    let rule = |item: &serde_json::Value| format!("{} {}", item["action"], item["source"]).replace('"', "");
+    items.as_array().into_iter().flatten().map(rule).collect()
+}
+
+#[tokio::test]
+async fn a_change_of_rules_exits_with_8_while_a_sidecar_may_run_without_it() {
+    let (server, mut shop) = mesh().await;
+    let before = server.json("/v1/state").await["revision"].to_string();
+    let file = server.path("rules.yaml").display().to_string();
+    fs::write(&file, "intentions: { batch: { source: batch, destination: shop, action: deny } }").unwrap();
+    shop.signal("STOP");
+    let deny = ["intentions", "deny", "web", "--to", "shop"];
+    fails_to_enforce(&server, &deny, "").await;
+    let is_dead =
+        async || server.members().await.iter().any(|member| member["state"] == "dead").then_some(());
+    eventually("it counts as dead", is_dead).await;
+    let (apply, why) = (["apply", "-f", &file], "it counts as dead, but may only be cut off");
+    // The second time, each of the two has nothing to write.
+    for command in [&deny[..], &apply, &apply, &["intentions", "rm", "batch"], &["state", "revert", &before]]
+    {
+        fails_to_enforce(&server, command, why).await;
+    }
+    server.succeed(&["intentions", "deny", "web", "--to", "mesh-server"]).await;
+    server.succeed(&["policies", "set", "shop", "timeout=3s"]).await;
+    server.succeed(&[&deny[..], &["--wait", "0s"]].concat()).await;
+    shop.stop("KILL").await;
+    server.succeed(&["intentions", "deny", "batch", "--to", "shop"]).await;
+}
+
+#[tokio::test]
+async fn a_revocation_and_a_removal_exit_with_8_while_a_member_may_run_without_them() {
+    let (server, shop) = mesh().await;
+    let web = server.admit(&["web"], "web-1", &[]).await;
+    let serial = web.json("/v1/status").await["identity"]["serial"].take();
+    let revoke = ["ca", "revoke", serial.as_str().unwrap()];
+    // The revoked machine itself does not count.
+    [&shop, &web].iter().for_each(|machine| machine.signal("STOP"));
+    fails_to_enforce(&server, &revoke, "").await;
+    shop.signal("CONT");
+    insist(&server, &revoke).await;
+    server.until_members(&["server", "shop-1"]).await;
+    shop.signal("STOP");
+    let is_dead = |member: &serde_json::Value| member["node"] == "shop-1" && member["state"] == "dead";
+    eventually("it counts as dead", async || server.members().await.iter().any(is_dead).then_some(())).await;
+    let outcome = server.run(&["members", "remove", "web-1"]).await;
+    assert!(outcome.code == 8 && outcome.text.contains("FAILED shop-1: it counts as dead"), "{outcome:?}");
+}
+
+#[tokio::test]
+async fn an_audit_fails_a_denial_but_not_a_permission() {
+    let (server, shop) = mesh().await;
+    shop.edit(|text| text.replace("intentions:\n", "intentions:\n  mode: audit\n"));
+    assert_eq!(shop.admin("POST", "/v1/reload", "").await.status, 200);
+    let why = "it has `intentions.mode: audit`";
+    fails_to_enforce(&server, &["intentions", "deny", "batch", "--to", "shop"], why).await;
+    fails_to_enforce(&server, &["intentions", "rm", "web/shop"], why).await;
+    server.succeed(&["intentions", "allow", "*", "--to", "shop"]).await;
+    for command in
+        [&["intentions", "rm", "*/shop"][..], &["state", "revert", "1", "--only", "intentions/*/shop"]]
+    {
+        let outcome = server.run(command).await;
+        assert!(outcome.code == 5 && outcome.text.contains("/any/shop`?"), "{outcome:?}");
+    }
+}
+
+#[tokio::test]
+async fn one_command_takes_over_what_members_knew_beyond_a_backup() {
+    let (mut server, mut shop) = mesh().await;
+    let mut stale = server.admit(&["shop"], "shop-2", &["--app", "127.0.0.1:9"]).await;
+    insist(&server, &["intentions", "allow", "removed-earlier", "--to", "shop", "--force"]).await;
+    stale.stop("TERM").await;
+    insist(&server, &["intentions", "allow", "removed", "--to", "shop"]).await;
+    insist(&server, &["intentions", "rm", "removed-earlier/shop"]).await;
+    let revert = ["state", "revert", "before-restore"];
+    assert_eq!(server.run(&revert).await.code, 5);
+    let safe = Directory::new();
+    let backup = safe.0.join("backup").display().to_string();
+    server.succeed(&["raft", "snapshot", "save", &backup]).await;
+    for change in
+        [&["deny", "web", "--to", "shop"][..], &["rm", "removed/shop"], &["allow", "twice", "--to", "shop"]]
+    {
+        server.succeed(&[&["intentions"], change].concat()).await;
+    }
+    shop.stop("TERM").await;
+    server.stop("KILL").await;
+    fs::remove_dir_all(server.path("")).unwrap();
+    assert!(server.succeed(&["raft", "snapshot", "restore", &backup]).await.contains("before-restore"));
+    server.launch().await;
+
+    // A member that was behind the backup brings back nothing that was removed before it.
+    stale.launch().await;
+    eventually("shop-2 has the backup", async || {
+        (rules(&stale).await == ["allow removed", "allow web"]).then_some(())
+    })
+    .await;
+    assert!(insist(&server, &revert).await.contains("nothing to do"));
+    shop.launch().await;
+    insist(&server, &["intentions", "deny", "twice", "--to", "shop"]).await;
+    let shown = eventually("shop-1 tells what it knew", async || {
+        Some(server.run(&[&revert[..], &["--dry-run"]].concat()).await)
+            .filter(|shown| shown.text.contains("known to: shop-1"))
+    })
+    .await;
+    for part in [
+        "changed intentions/web/shop",
+        "removed intentions/removed/shop",
+        "left alone: intentions/twice/shop",
+    ] {
+        assert!(shown.text.contains(part), "{shown:?}");
+    }
+    insist(&server, &revert).await;
+    assert_eq!(rules(&shop).await, ["deny twice", "deny web"]);
+    assert!(server.succeed(&revert).await.contains("nothing to do"));
+}
