@@ -391,7 +391,7 @@ async fn a_shared_write_reports_the_sidecars_that_apply_it_and_unknown_service_n
         assert!(code == Some(7) && output.contains("shop-1") && output.contains("OR250"), "{output}");
     }
     let (code, output) = allow(&["--force"]);
-    assert!(code == Some(0) && output.contains("applied by 3 of 4; rejected by shop-1: OR250: "), "{output}");
+    assert!(code == Some(8) && output.contains("applied by 3 of 4; rejected by shop-1: OR250: "), "{output}");
     let (_, sidecars) = outrigger(trio.node(0), &["state", "sidecars"]);
     assert!(sidecars.contains("shop-1  intentions/mine"), "{sidecars}");
 

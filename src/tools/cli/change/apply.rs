@@ -12,7 +12,8 @@ use serde_json::Value;
 
 pub(crate) use self::files::SharedFiles;
 use super::{
-    enforcement::{AccessChange, ensure_enforced, ensure_last_enforced},
+    access_change::AccessChange,
+    enforcement::{ensure_enforced, ensure_last_enforced},
     outcome::{Confirmed, confirm},
     question::QuestionArgs,
     rollout, state,
@@ -92,9 +93,9 @@ pub(crate) struct ApplyArgs {
     /// If the files have a rollout: wait until all sidecars have the change, or until it is withdrawn (exit code 7)
     #[arg(long, conflicts_with_all = ["watch", "dry_run"])]
     follow: bool,
-    /// Time to wait for sidecars to confirm the change; 0s: do not wait
-    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
-    wait: Duration,
+    /// Time to wait for sidecars to confirm the change; 0s: do not wait. Default: 2s; 10s for a change of access
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    wait: Option<Duration>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,

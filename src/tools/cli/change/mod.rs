@@ -1,5 +1,6 @@
 //! The commands that show and change shared configuration, with one file per subcommand.
 
+mod access_change;
 pub(crate) mod apply;
 pub(crate) mod canary;
 mod elsewhere;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::sidecars;
+use super::{access_change::AccessChange, sidecars};
 use outrigger_api::{
     Received,
     shared::{SharedChange, SharedEntry, SidecarList},
@@ -15,6 +15,7 @@ use outrigger_console::{
     columns::cell,
     output::{Output, note, note_text},
 };
+use outrigger_rt::clock;
 use outrigger_types::RecordKind;
 
 /// The response to a change as the commands print it: with the sidecars that have applied it.
@@ -49,13 +50,23 @@ pub(super) fn check_applied(
     admin: &AdminArgs,
     key: Option<&str>,
     revision: u64,
-    wait: Duration,
+    (wait, access): (Option<Duration>, &AccessChange),
     output: Output,
 ) -> AppliedBy {
-    if wait.is_zero() {
+    if wait == Some(Duration::ZERO) {
         return AppliedBy { sidecars: None, is_unknown: false };
     }
-    let response = sidecars::query_concerned(admin, key, revision, wait);
+    let end = clock::now().after(wait.unwrap_or(ACCESS_WAIT));
+    let mut round = wait.unwrap_or(USUAL_WAIT);
+    let response = loop {
+        let response = sidecars::query_concerned(admin, key, revision, round);
+        let is_awaited = response.as_ref().is_ok_and(|list| list.items.iter().any(|one| access.awaits(one)));
+        if !is_awaited || end.since(clock::now()) < 2 * PAUSE {
+            break response;
+        }
+        std::thread::sleep(PAUSE);
+        round = end.since(clock::now()).min(USUAL_WAIT);
+    };
     if output == Output::Text {
         note(match &response {
             Ok(response) => sidecars::summary(response),
@@ -69,7 +80,7 @@ pub(super) fn check_applied(
 pub(super) fn confirm(
     change: &SharedChange,
     admin: &AdminArgs,
-    wait: Duration,
+    wait: Option<Duration>,
     output: Output,
 ) -> Option<AppliedBy> {
     print_warnings(change.warnings.as_deref(), change.pending.as_deref());
@@ -78,7 +89,7 @@ pub(super) fn confirm(
     change
         .written
         .filter(|_| change.items.iter().any(|item| !is_for_tasks(&item.key)))
-        .map(|written| check_applied(admin, None, written, wait, output))
+        .map(|written| check_applied(admin, None, written, (wait, &AccessChange::of_change(change)), output))
 }
 
 /// Prints the warnings about a write, and the parts that the sidecar does not serve yet.
@@ -88,3 +99,9 @@ pub(crate) fn print_warnings(warnings: Option<&str>, pending: Option<&str>) {
         note(format!("warning: {}", printable(pending)));
     }
 }
+
+const USUAL_WAIT: Duration = Duration::from_secs(2);
+/// A sidecar that is busy or has just started must not fail the command.
+const ACCESS_WAIT: Duration = Duration::from_secs(10);
+/// A member that has not proved its identity yet counts as silent at once.
+const PAUSE: Duration = Duration::from_millis(250);

@@ -6,8 +6,9 @@ use std::{io, path::Path, time::Duration};
 use serde_json::Value;
 
 use super::{
+    access_change::AccessChange,
     apply::{self, SharedFiles},
-    enforcement::{AccessChange, ensure_enforced},
+    enforcement::ensure_enforced,
     outcome::{Confirmed, check_applied, format_revision, print_warnings},
     question::QuestionArgs,
     state,
@@ -79,9 +80,9 @@ pub(super) struct WriteArgs {
     /// Reason for the change, shown by `outrigger state log`
     #[arg(short, long, value_name = "TEXT")]
     message: Option<String>,
-    /// Time to wait for sidecars to confirm the change; 0s: do not wait
-    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
-    wait: Duration,
+    /// Time to wait for sidecars to confirm the change; 0s: do not wait. Default: 2s; 10s for a change of access
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    wait: Option<Duration>,
     /// Write only if the last change of the entry has this revision; 0: only if the entry does not exist
     #[arg(long, value_name = "REVISION")]
     cas: Option<u64>,
@@ -131,9 +132,15 @@ impl WriteArgs {
         if self.output == Output::Text {
             print_text(&format_revision(&written));
         }
-        let applied_by =
-            Some(check_applied(admin, Some(&written.key), written.revision, self.wait, self.output));
-        let enforced = ensure_enforced(applied_by.as_ref(), &AccessChange::of_entry(&written, &body));
+        let access = AccessChange::of_entry(&written, &body);
+        let applied_by = Some(check_applied(
+            admin,
+            Some(&written.key),
+            written.revision,
+            (self.wait, &access),
+            self.output,
+        ));
+        let enforced = ensure_enforced(applied_by.as_ref(), &access);
         if self.output == Output::Json {
             print_text(&format!("{:#}\n", sorted(&Confirmed { response: &written, applied_by })));
         }
@@ -279,7 +286,7 @@ mod tests {
         let writing = WriteArgs {
             cas: Some(7),
             output: Output::Text,
-            wait: Duration::ZERO,
+            wait: None,
             dry_run: false,
             question: QuestionArgs::default(),
             message: None,

@@ -8,7 +8,8 @@ use bytes::Bytes;
 
 pub(super) use self::format::entries;
 use super::{
-    enforcement::{AccessChange, ensure_enforced},
+    access_change::AccessChange,
+    enforcement::ensure_enforced,
     outcome::{Confirmed, confirm},
     question::QuestionArgs,
     sidecars, votes,
@@ -134,9 +135,9 @@ pub(crate) struct RevertArgs {
     /// in the mesh
     #[arg(long)]
     force: bool,
-    /// Time to wait for sidecars to confirm the change; 0s: do not wait
-    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
-    wait: Duration,
+    /// Time to wait for sidecars to confirm the change; 0s: do not wait. Default: 2s; 10s for a change of access
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    wait: Option<Duration>,
     /// Moment to revert to, or `before-restore`
     #[arg(value_name = "MOMENT")]
     to: Target,

@@ -282,9 +282,11 @@ def production(*machines: Machine) -> None:
     check(web.serial() != before and web.call("shop") == 200, "a member whose file names only the lost machine renews")
     s4.set_up(s3.run("outrigger invite --server other"))
     wait_for(lambda: s4.address in str(s2.document("raft status").get("voters")), "a new server votes", LIMIT)
-    done = s4.tries(f"outrigger ca revoke {late.serial()}")
+    revocation = f"outrigger ca revoke {late.serial()}"
+    s4.run(revocation)
+    done = s3.tries(revocation)
     named = re.findall(r"^  \S+: (.*)", done.stderr, re.MULTILINE)
-    check(done.returncode == 8 and named == ["it counts as dead, but may only be cut off"], "only the lost server may lack it", done)
+    check(done.returncode == 8 and named == ["it counts as dead, but may only be cut off"], "a server that has known the lost one says that it may lack it", done)
     wait_for(lambda: late.call("shop") != 200, "a revocation on one server reaches all", LIMIT)
     wait_for(lambda: " certificate-revoked " in web.run("outrigger members"), "`members` shows it", LIMIT)
     for leaf in s2.run("outrigger ca status").splitlines():
