@@ -769,8 +769,8 @@ admin: # The admin API, and the port for metrics and probes
   # for /livez and /readyz. Requests on a Unix socket need no token. Default: none.     restart
   # token: ${file:/etc/outrigger/admin.token}
   # The public key that belongs to the operator token. The operator token is required to change the access rules of other
-  # services, the keyring, and the servers of the store. `outrigger token new` prints this line; use it on all sidecars. Default:
-  # none.     restart
+  # services, the keyring, and the servers of the store. `outrigger token new` prints this line; use it on all sidecars. It is the
+  # key of the operator `initial`; `outrigger operators` adds others. Default: none.     restart
   # operator_token: "ed25519:…"
   # With `true`, only root and the user that runs the sidecar can make changes without a token. In the store, other users of this
   # machine without a token can use only the keys that begin with `SERVICE/`, the name of this sidecar's service. The option

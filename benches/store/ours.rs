@@ -276,7 +276,7 @@ async fn client(known: Vec<Peer>) -> Result<Store> {
     let (_, peers) = watch::channel(Arc::new(known));
     let service = StoreService::open(ServiceParams {
         concerns: OwnershipRules::NONE,
-        operator: None,
+        operators: outrigger::identity::operators::Operators::default(),
         id: NEXT.fetch_add(1, Relaxed),
         node: "bench".into(),
         cluster: "default".into(),
@@ -297,7 +297,7 @@ pub(crate) async fn within(directory: &Directory) -> Result<(Vec<Store>, usize)>
     for (id, address) in (1..).zip(addresses) {
         let service = StoreService::open(ServiceParams {
             concerns: OwnershipRules::NONE,
-            operator: None,
+            operators: outrigger::identity::operators::Operators::default(),
             id,
             node: format!("node-{id}").into(),
             cluster: "default".into(),

@@ -61,7 +61,7 @@ pub(crate) use self::{
 pub(crate) type Property = (&'static str, fn(&[u8]));
 
 /// All properties.
-pub(crate) const ALL: [Property; 40] = [
+pub(crate) const ALL: [Property; 41] = [
     ("h1_head", h1_head),
     ("h1_chunked", h1_chunked),
     ("h1_guard", h1_guard),
@@ -87,6 +87,7 @@ pub(crate) const ALL: [Property; 40] = [
     ("grpc_response", grpc_response),
     ("invitation", invitation),
     ("trust_message", trust_message),
+    ("signed_request", signed_request),
     ("idempotency", idempotency),
     ("gossip_envelope", gossip_envelope),
     ("gossip_packet", gossip_packet),
@@ -502,6 +503,33 @@ pub(crate) fn trust_message(input: &[u8]) {
     let offered: Vec<_> = message.versions.into_iter().map(std::sync::Arc::new).collect();
     let taken = Versions::default().with(&offered, &[Fingerprint::of(b"the own root")], Stamp::from_unix(0));
     assert!(taken.is_none());
+}
+
+/// Nothing passes for the signature of a key whose token has signed nothing, and no entry of the record names an operator badly.
+pub(crate) fn signed_request(input: &[u8]) {
+    use outrigger::{
+        identity::ca::Stamp,
+        trust::core::{
+            operators,
+            record::{Record, Removal},
+        },
+        types::{
+            OperatorKey,
+            operator::{Challenge, Endorsement, Operator, SignedRequest},
+        },
+    };
+    let key = OperatorKey::from_token(&"5a".repeat(32));
+    assert!(Endorsement::verify(input, b"a message", key).is_none_or(|found| Some(found.key()) != key));
+    let Ok(text) = std::str::from_utf8(input) else { return };
+    for signed in [SignedRequest::verify(text), SignedRequest::verify_login(text)].into_iter().flatten() {
+        assert_ne!(Some(signed.key), key);
+    }
+    if let Some(challenge) = Challenge::parse(text) {
+        assert_eq!(challenge.to_string(), text);
+    }
+    let entry = Removal { at: Stamp::from_unix(0), service: text.to_owned(), node: None, members: [].into() };
+    let listed = operators::listed(&Record { removals: [entry].into(), ..Record::default() });
+    assert!(listed.iter().all(|operator| Operator::is_name(&operator.name)));
 }
 
 /// What `outrigger inject` prints passes it again unchanged.

@@ -19,6 +19,7 @@ mod machine;
 mod material;
 mod mesh;
 mod names;
+pub mod operators;
 mod params;
 mod pod_volume;
 mod refusal;

@@ -1,10 +1,21 @@
-//! The operator's token, the seed of an Ed25519 key pair. Calls to other nodes are signed with it and do not contain
-//! it, so that those nodes cannot use it; anyone with the public key can verify the signature.
+//! An operator's token, the seed of an Ed25519 key pair. Requests and calls are signed with it and do not contain it, so
+//! that their receivers cannot use it; anyone with the public key can verify the signature.
+
+mod credential;
+mod signed_request;
 
 use std::{fmt, str::FromStr};
 
 use aws_lc_rs::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+
+pub use self::{
+    credential::{Credential, Endorsement, INITIAL_OPERATOR, OPERATOR_AUTHOR, Operator, OperatorRole, Proof},
+    signed_request::{
+        CHALLENGE, CHALLENGE_REQUEST, Challenge, LOGIN_LIFETIME, LOGIN_PREFIX, RequestContent,
+        SIGNATURE_SCHEME, SignedRequest,
+    },
+};
 
 const PREFIX: &str = "ed25519:";
 const BYTES: usize = 32;

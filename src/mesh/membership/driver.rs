@@ -53,7 +53,7 @@ use outrigger_net::Stream;
 use outrigger_rt::{DrainWatch, Phase, clock};
 use outrigger_telemetry::metrics::{GossipDrop, GossipKind, GossipSide};
 use outrigger_trust::Trust;
-use outrigger_types::{Mono, OperatorKey};
+use outrigger_types::Mono;
 use own_address::AddressWatch;
 use requests::{InboundRequest, SessionOutcome, serve_session};
 pub use start::{Membership, StartError};
@@ -98,7 +98,7 @@ struct Driver {
     joining: Joining,
     twins: Twins,
     outcasts: Outcasts,
-    operator: Option<OperatorKey>,
+    operators: outrigger_identity::operators::Operators,
     certificates: Certificates,
     /// Whether several members were silent when the view was published. Otherwise a packet causes no search through the members.
     may_miss_several: bool,

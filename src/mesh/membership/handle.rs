@@ -22,7 +22,7 @@ use super::{
     },
 };
 use outrigger_identity::CertificateInfo;
-use outrigger_types::Secret;
+use outrigger_types::Credential;
 
 /// Leaves time to respond within two seconds.
 const PROOF_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -33,8 +33,8 @@ pub type KeyringRequest = (KeyringOrder, oneshot::Sender<Result<KeyringReport, K
 /// What all members are asked to do with their keyrings.
 #[derive(Debug, PartialEq, Eq)]
 pub enum KeyringOrder {
-    /// A command, with the operator token that signs it.
-    Command(KeyringCommand, Option<Secret>),
+    /// A command, with the credential that signs it.
+    Command(KeyringCommand, Option<Credential>),
     /// A step of a removal.
     Replace(Box<Replacement>, RemovalStep),
 }
@@ -45,7 +45,7 @@ pub struct Replacement {
     pub(super) old_keys: Vec<GossipKeyId>,
     pub(super) new_key: GossipKey,
     /// Signs the changes.
-    pub(super) token: Option<Secret>,
+    pub(super) token: Option<Credential>,
     /// The same for members of release 0.4.
     pub(super) order: Removal,
 }
@@ -151,7 +151,7 @@ impl Handle {
     pub async fn keyring_as(
         &self,
         command: KeyringCommand,
-        token: Option<Secret>,
+        token: Option<Credential>,
     ) -> Result<KeyringReport, KeyringError> {
         self.send(KeyringOrder::Command(command, token)).await
     }
@@ -165,7 +165,7 @@ impl Handle {
         &self,
         mut machine: RemovedMachine,
         new_key: &GossipKey,
-        token: Option<&Secret>,
+        token: Option<&Credential>,
         may_cut_off: bool,
     ) -> Result<KeyringReport, KeyringError> {
         machine.members.truncate(MAX_LISTED);
@@ -175,7 +175,7 @@ impl Handle {
             old_keys: keyring.keys().map(|(id, _)| id).collect(),
             new_key: new_key.clone(),
             token: token.cloned(),
-            order: Removal::new(machine, &keyring, new_key, token),
+            order: Removal::new(machine, &keyring, new_key, token.and_then(Credential::token)),
         });
         let installed = self.send(KeyringOrder::Replace(replacement.clone(), RemovalStep::Install)).await?;
         // One that cannot be reached gets the key later, but one of release 0.4 that refuses it would be cut off.

@@ -103,7 +103,7 @@ pub enum KeyringError {
     /// The change lacks the operator's signature.
     #[error(
         "this member takes changes of its keyring only from the operator: run the command with the operator token, on a \
-         sidecar of release 0.4 or later whose clock is right"
+         machine whose clock is right"
     )]
     NotSigned,
     /// A member refuses the new key of a removal. All members still use the old one.

@@ -19,7 +19,7 @@ use super::{
 };
 use outrigger_identity::AnyMemberTls;
 use outrigger_rt::{Spawner, clock};
-use outrigger_types::{Mono, Secret, short_duration};
+use outrigger_types::{Credential, Mono, short_duration};
 
 /// Maximum number of peers with connections. A new peer replaces the least recently called one.
 const MAX_PEERS: usize = 64;
@@ -98,7 +98,7 @@ impl Caller {
     /// As [`Caller::call`].
     pub async fn call_with_token(
         &self,
-        token: Option<&Secret>,
+        token: Option<&Credential>,
         to: &RpcTarget,
         lane: Lane,
         method: &'static str,
@@ -140,7 +140,7 @@ impl Peers {
         &self,
         link: &Link,
         method: &str,
-        (body, token): (Bytes, Option<&Secret>),
+        (body, token): (Bytes, Option<&Credential>),
         limit: Duration,
     ) -> Result<Bytes, RpcFailure> {
         if body.len() > MAX_BODY_SIZE {

@@ -38,7 +38,7 @@ use outrigger_client::grpc::is_refused;
 use outrigger_identity::{Alpn, AnyMemberTls};
 use outrigger_net::{self as net, tls};
 use outrigger_rt::{Spawner, clock};
-use outrigger_types::{EndpointAddress, Mono, Secret, short_duration};
+use outrigger_types::{Credential, EndpointAddress, Mono, short_duration};
 
 /// Minimum interval between connection attempts, so that calls to a dead peer do not each open a connection.
 pub(super) const BACKOFF: Duration = Duration::from_millis(50);
@@ -191,7 +191,7 @@ impl RpcConnection {
     pub(super) async fn send(
         self,
         method: &str,
-        (body, token): (Bytes, Option<&Secret>),
+        (body, token): (Bytes, Option<&Credential>),
         limit: Duration,
     ) -> SendOutcome {
         let Self { mut sender, shared, .. } = self;

@@ -4,12 +4,11 @@ use bytes::Bytes;
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use http::HeaderValue;
 
-use outrigger_types::{OperatorKey, Secret, sign};
+use outrigger_identity::operators::{Operators, Signatory};
+use outrigger_types::Credential;
 
-/// Maximum difference between the time of a signature and the local clock.
-const MAX_CLOCK_SKEW_MS: u64 = 5 * 60 * 1000;
-
-/// An operator's signature of one call: its method, its body, the called node and the time.
+/// An operator's signature of one call (its method, its body, the called node and the time), or of the request to the admin
+/// API that has led to it.
 #[derive(Clone, Debug)]
 pub struct OperatorSignature {
     message: Vec<u8>,
@@ -18,9 +17,9 @@ pub struct OperatorSignature {
 }
 
 impl OperatorSignature {
-    /// Whether the signature is valid for the operator's `key`, and recent.
-    pub fn is_signed_by(&self, key: &OperatorKey, now_ms: u64) -> bool {
-        now_ms.abs_diff(self.at_ms) <= MAX_CLOCK_SKEW_MS && key.verify(&self.message, &self.signature)
+    /// The active one of `operators` who has signed, if any.
+    pub fn signatory(&self, operators: &Operators) -> Option<Signatory> {
+        operators.signatory(&self.signature, &self.message, self.at_ms)
     }
 
     /// Parses the signature of a call to `node`.
@@ -32,9 +31,15 @@ impl OperatorSignature {
     }
 }
 
-/// Signs a call to `node` with `token`; `None` if it is not an operator's token.
-pub fn sign_call(token: &Secret, node: u64, method: &str, body: &Bytes, now_ms: u64) -> Option<HeaderValue> {
-    let signed = sign(token.expose(), &message(node, method, body, now_ms))?;
+/// Signs a call to `node` with `credential`; `None` if it is not that of an operator.
+pub fn sign_call(
+    credential: &Credential,
+    node: u64,
+    method: &str,
+    body: &Bytes,
+    now_ms: u64,
+) -> Option<HeaderValue> {
+    let signed = credential.endorse(&message(node, method, body, now_ms))?;
     HeaderValue::from_str(&format!("{now_ms}.{}", HEXLOWER.encode(&signed))).ok()
 }
 
@@ -45,28 +50,35 @@ fn message(node: u64, method: &str, body: &Bytes, at_ms: u64) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use outrigger_identity::operators::MAX_CLOCK_SKEW_MS;
+    use outrigger_rt::clock;
+    use outrigger_types::{OperatorKey, Secret};
 
     #[test]
     fn an_operator_signature_covers_one_call_to_one_node_for_a_limited_time() {
-        let token = Secret::new("9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60");
-        let (key, body) = (OperatorKey::from_token(token.expose()).unwrap(), Bytes::from_static(b"body"));
-        let value = sign_call(&token, 7, "store/command", &body, 1000).unwrap();
-        assert!(!value.to_str().unwrap().contains(token.expose()));
-        let is_signed_by = |node, method, body: &'static [u8], now| {
-            let parse = OperatorSignature::parse(&value, node, method, &Bytes::from_static(body));
-            parse.is_some_and(|vouched| vouched.is_signed_by(&key, now))
+        let token = "9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60";
+        let (operators, body) = (Operators::new(OperatorKey::from_token(token)), Bytes::from_static(b"body"));
+        let signed = |token, age| {
+            sign_call(
+                &Credential::unchecked(Secret::new(token)),
+                7,
+                "store/command",
+                &body,
+                clock::wall_ms() - age,
+            )
         };
-        assert!(is_signed_by(7, "store/command", b"body", 1000 + MAX_CLOCK_SKEW_MS));
-        assert!(!is_signed_by(7, "store/command", b"body", 1001 + MAX_CLOCK_SKEW_MS));
-        assert!(
-            !is_signed_by(8, "store/command", b"body", 1000)
-                && !is_signed_by(7, "store/order", b"body", 1000)
-        );
-        assert!(!is_signed_by(7, "store/command", b"other", 1000));
-        assert!(sign_call(&Secret::new("word"), 7, "store/command", &body, 1000).is_none());
+        let counts = |value: &HeaderValue, node, method, body: &'static [u8]| {
+            let parsed = OperatorSignature::parse(value, node, method, &Bytes::from_static(body));
+            parsed.is_some_and(|signature| signature.signatory(&operators).is_some())
+        };
+        let value = signed(token, MAX_CLOCK_SKEW_MS - 30_000).unwrap();
+        assert!(!value.to_str().unwrap().contains(token) && counts(&value, 7, "store/command", b"body"));
+        assert!(!counts(&signed(token, MAX_CLOCK_SKEW_MS + 1).unwrap(), 7, "store/command", b"body"));
+        assert!(!counts(&value, 8, "store/command", b"body") && !counts(&value, 7, "store/order", b"body"));
+        assert!(!counts(&value, 7, "store/command", b"other"));
+        assert!(signed("word", 0).is_none());
         for wrong in ["", "1", "x.00", "1.0g", "."] {
-            let parse = OperatorSignature::parse(&HeaderValue::from_static(wrong), 7, "store/command", &body);
-            assert!(parse.is_none_or(|vouched| !vouched.is_signed_by(&key, 1)), "{wrong}");
+            assert!(!counts(&HeaderValue::from_static(wrong), 7, "store/command", b"body"), "{wrong}");
         }
     }
 }

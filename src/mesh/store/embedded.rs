@@ -10,6 +10,7 @@ mod past;
 mod request_handler;
 mod server_selection;
 mod servers;
+mod signed_calls;
 mod status;
 mod substitute;
 
@@ -52,7 +53,7 @@ use super::{
 use outrigger_rpc::{Caller, Lane, RpcError, transfer_time};
 use outrigger_rt::clock;
 use outrigger_store_core::{area::Area, command::author};
-use outrigger_types::{Mono, Secret};
+use outrigger_types::{Credential, Mono};
 
 /// Timeout for one write or strong read, including retries. Shorter than the timeout of the admin API, which would
 /// otherwise report an unknown result where this node knows that nothing has happened.
@@ -73,8 +74,8 @@ const WATCH_GRACE: Duration = Duration::from_millis(1500);
 pub struct EmbeddedStore {
     pub(super) inner: Arc<StoreInner>,
     pub(super) author: Arc<str>,
-    /// Operator token of the client, if any.
-    pub(super) token: Option<Secret>,
+    /// What the client has shown as an operator, if anything.
+    pub(super) token: Option<Credential>,
     /// Whether the request originates from the store itself.
     pub(super) is_internal: bool,
     /// Whether reads leave the replica of this node while another one is more recent.
@@ -175,7 +176,7 @@ impl EmbeddedStore {
     /// Returns this node, or the client for which it acts, as the sender of a request.
     fn as_sender(&self) -> WriteClient<'_> {
         let owners = &self.inner.owners;
-        let is_operator = self.is_internal || owners.is_operator(self.token.as_ref());
+        let is_operator = self.is_internal || self.token.as_ref().is_some_and(Credential::may_change);
         WriteClient { node: self.inner.own_id, caller: owners.identity.as_ref(), is_operator }
     }
 

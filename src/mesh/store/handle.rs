@@ -14,7 +14,7 @@ use super::{
     StoreStatus, Transaction, Transactional, Versioned, Watch, Watchable, Writable,
 };
 use outrigger_identity::{self as identity};
-use outrigger_types::Secret;
+use outrigger_types::Credential;
 
 /// A store of any kind.
 #[derive(Clone, Debug)]
@@ -84,8 +84,8 @@ impl Store {
         }
     }
 
-    /// Returns the same store for a client with `token` as its operator token. Only the embedded store checks it.
-    pub fn with_token(&self, token: Secret) -> Self {
+    /// Returns the same store for a client that has shown an operator's credential. Only the embedded store checks it.
+    pub fn with_token(&self, token: Credential) -> Self {
         match self {
             Self::Embedded(store) => Self::Embedded(EmbeddedStore { token: Some(token), ..store.clone() }),
             other => other.clone(),

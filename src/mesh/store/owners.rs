@@ -19,15 +19,17 @@ use super::{
     records::{OPERATOR_TOKEN_HINT, RecordAccess, Requester},
     writers::{SERVICES_PREFIX, is_recorded},
 };
-use outrigger_identity::ca::{self, COPY_KEY};
-use outrigger_rpc::{Call, VerifiedNodes};
-use outrigger_rt::clock;
+use outrigger_identity::{
+    ca::{self, COPY_KEY},
+    operators::Operators,
+};
+use outrigger_rpc::VerifiedNodes;
 use outrigger_store_core::{
     area::{self, Area, OWN_PREFIX, RECORDS_PREFIX},
     kv::LIMITS_KEY,
     quota::QUOTAS_KEY,
 };
-use outrigger_types::{OperatorKey, Secret, SpiffeId};
+use outrigger_types::SpiffeId;
 
 /// The client on whose behalf a sidecar writes the copy of its certificate authority. No client of the admin API has
 /// this name.
@@ -176,7 +178,7 @@ pub(super) struct WriteClient<'a> {
 #[derive(Debug)]
 pub(super) struct Owners {
     pub(super) ownership: OwnershipRules,
-    operator: Option<OperatorKey>,
+    pub(super) operators: Operators,
     verified_nodes: Arc<VerifiedNodes>,
     /// The identity of this node; `None` without mTLS.
     pub(super) identity: Option<SpiffeId>,
@@ -193,8 +195,12 @@ pub struct MemberCheck(Owners);
 #[cfg(any(test, feature = "test-util"))]
 impl MemberCheck {
     /// For the writes of `member`, in a mesh with mutual TLS.
-    pub fn new(ownership: OwnershipRules, operator: Option<OperatorKey>, member: SpiffeId) -> Self {
-        Self(Owners::new(ownership, operator, Some(member), Arc::default()))
+    pub fn new(
+        ownership: OwnershipRules,
+        operator: Option<outrigger_types::OperatorKey>,
+        member: SpiffeId,
+    ) -> Self {
+        Self(Owners::new(ownership, Operators::new(operator), Some(member), Arc::default()))
     }
 
     /// Returns why the member may not have `command` applied to `kv`.
@@ -207,13 +213,13 @@ impl MemberCheck {
 impl Owners {
     pub(super) fn new(
         ownership: OwnershipRules,
-        operator: Option<OperatorKey>,
+        operators: Operators,
         identity: Option<SpiffeId>,
         verified_nodes: Arc<VerifiedNodes>,
     ) -> Self {
         Self {
             ownership,
-            operator,
+            operators,
             verified_nodes,
             identity,
             write_lock: Mutex::default(),
@@ -278,37 +284,21 @@ impl Owners {
         }
     }
 
-    /// Returns whether `call` is signed with the operator token. Pass the call as received.
-    pub(super) fn is_signed_by_operator(&self, call: &Call) -> bool {
-        #[cfg(feature = "planted-bugs")]
-        if crate::planted::is_active(crate::planted::Bug::AnyOperator) {
-            return call.operator_signature.is_some();
-        }
-        self.operator
-            .zip(call.operator_signature.as_ref())
-            .is_some_and(|(key, signature)| signature.is_signed_by(&key, clock::wall_ms()))
-    }
-
     /// Returns why the members of the store may not be changed; `None` if they may.
     pub(super) fn refuse_membership_change(&self, is_operator: bool) -> Option<String> {
-        (self.operator.is_some() && !is_operator)
+        (self.operators.initial().is_some() && !is_operator)
             .then(|| format!("changing the servers of the store requires {OPERATOR_TOKEN_HINT}"))
     }
 
     /// Returns the service of this node if the mesh has identities but no operator token.
     pub(super) fn service_without_operator(&self) -> Option<&str> {
-        self.identity.as_ref().filter(|_| self.operator.is_none())?.service()
-    }
-
-    /// Returns whether `token` is the operator token.
-    pub(super) fn is_operator(&self, token: Option<&Secret>) -> bool {
-        self.operator.zip(token).is_some_and(|(key, token)| key.matches(token.expose()))
+        self.identity.as_ref().filter(|_| self.operators.initial().is_none())?.service()
     }
 
     /// Returns the prefixes of the keys that not everybody may write. Without identities and a token, these are only
     /// the tombstones, which remove a voter without the checks of `outrigger raft remove`.
     fn guarded(&self) -> impl Iterator<Item = &'static str> {
-        let is_enforced = self.identity.is_some() || self.operator.is_some();
+        let is_enforced = self.identity.is_some() || self.operators.initial().is_some();
         let (entries, own) =
             if is_enforced { (self.ownership.prefixes, OWN_PREFIX) } else { (&[][..], TOMBSTONE_PREFIX) };
         entries.iter().copied().chain([own])
@@ -359,12 +349,12 @@ impl Owners {
             self.collect(&change, services, MAX_NESTING, &mut required);
         }
         required.retain(|(key, Requirement { scope, .. })| {
-            (scope.is_access || self.operator.is_some()) && !(is_authority && key == COPY_KEY)
+            (scope.is_access || self.operators.initial().is_some()) && !(is_authority && key == COPY_KEY)
         });
         let unmet = required.into_iter().find_map(|(key, requirement)| unmet(&key, requirement, service));
         // Without an operator, every member may write any number of routes.
         unmet.or_else(|| {
-            self.operator.and_then(|_| self.shares.refusal(&self.ownership, kv, request, services))
+            self.operators.initial().and_then(|_| self.shares.refusal(&self.ownership, kv, request, services))
         })
     }
 

@@ -36,13 +36,13 @@ use super::{
     voters::{self, Voters},
     writers::{ServerPermissions, Writers},
 };
-use outrigger_identity::MeshTls;
+use outrigger_identity::{MeshTls, operators::Operators};
 use outrigger_net::BindError;
 use outrigger_rpc::{Caller, LocalNode, RpcServer, VerifiedNodes};
 use outrigger_rt::{DrainWatch, Phase, Tasks};
 use outrigger_store_core::autopilot::VoterTarget;
 use outrigger_telemetry::metrics::Registry;
-use outrigger_types::{Live, OperatorKey};
+use outrigger_types::Live;
 
 /// Interval for checking leases and the size of the log.
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
@@ -82,8 +82,8 @@ pub struct ServiceParams {
     pub store: Params,
     /// Rules for entries that concern other services.
     pub concerns: OwnershipRules,
-    /// The operator token, which permits writing all of them.
-    pub operator: Option<OperatorKey>,
+    /// The operators, who may write all of them.
+    pub operators: Operators,
 }
 
 /// Queue of the bootstrap messages, while the bootstrap is running.
@@ -110,11 +110,11 @@ impl StoreService {
     pub async fn open(params: ServiceParams) -> Result<Self, StartError> {
         let ServiceParams { id, node: name, cluster, seeds, mesh, peers, promise_dir, .. } = params;
         let knew_servers = seeds.borrow().knew_servers;
-        let ServiceParams { store: params, concerns, operator, .. } = params;
+        let ServiceParams { store: params, concerns, operators, .. } = params;
         let anyone = mesh.as_ref().map(|mesh| mesh.any_member()).transpose().map_err(|_| StartError::Tls)?;
         let (own, verified_nodes) = (LocalNode { cluster, node: id }, Arc::new(VerifiedNodes::default()));
         let identity = mesh.as_ref().map(|mesh| mesh.own().clone());
-        let owners = Owners::new(concerns, operator, identity, Arc::clone(&verified_nodes));
+        let owners = Owners::new(concerns, operators, identity, Arc::clone(&verified_nodes));
         let rpc = RpcServer::bind(params.bind, mesh, own.clone())?
             .with_verified_nodes(Arc::clone(&verified_nodes))
             .until_stopped();

@@ -15,6 +15,7 @@ use crate::{
     core::{
         keys,
         meetings::{Meetings, Now, Peer, Verdict},
+        operators,
         record::Record,
         versions::{Version as _, Versions},
     },
@@ -25,6 +26,7 @@ use outrigger_identity::{
     Banned, CertificateDer, CertificateInfo, CertificateStatus, MeshTls, UnverifiedTls,
     ca::{Fingerprint, MachineId, NodeName, Stamp},
     once_valid,
+    operators::Operators,
 };
 use outrigger_rt::clock;
 use outrigger_types::{Live, Secret};
@@ -74,6 +76,7 @@ struct Shared {
     changing: Mutex<()>,
     is_unsaved: AtomicBool,
     tls: Live<Option<(Arc<MeshTls>, UnverifiedTls)>>,
+    operators: Live<Operators>,
     /// Serial numbers from the removals of release 0.4.
     further_bans: Live<BTreeSet<String>>,
     keys: watch::Sender<Arc<GossipKeys>>,
@@ -98,6 +101,7 @@ impl Trust {
             changing: Mutex::default(),
             is_unsaved: AtomicBool::new(false),
             tls: Live::new(Arc::new(None)),
+            operators: Live::new(Arc::default()),
             further_bans: Live::new(Arc::default()),
             keys: watch::Sender::default(),
             hears_nobody: AtomicBool::new(false),
@@ -132,6 +136,13 @@ impl Trust {
         self.apply(&self.held());
     }
 
+    /// Keeps `operators` up to the record from now on. Blocks.
+    pub fn inform(&self, operators: Operators) {
+        let _changing = self.lock();
+        drop(self.0.operators.swap(Arc::new(operators)));
+        self.apply(&self.held());
+    }
+
     /// Forgets a record that names none of `roots`: the operator has given this sidecar another authority. Blocks.
     pub fn forget_unless_about(&self, roots: &[Fingerprint]) {
         let _changing = self.lock();
@@ -153,7 +164,8 @@ impl Trust {
         let before = self.held();
         let Some(versions) = before.versions.with(&offered, &roots, clock::wall().into()) else { return };
         let record = versions.record();
-        for removal in record.removals.difference(&before.record().removals).take(MAX_LOGGED) {
+        let new = record.removals.difference(&before.record().removals);
+        for removal in new.filter(|entry| !operators::is_entry(entry)).take(MAX_LOGGED) {
             let node = removal.node.as_ref().map(NodeName::as_str);
             tracing::warn!(
                 node,
@@ -303,8 +315,9 @@ impl Trust {
     }
 
     fn apply(&self, held: &Held) {
-        let Some(mesh) = self.mesh() else { return };
         let record = held.record();
+        self.0.operators.load().follow(operators::listed(record));
+        let Some(mesh) = self.mesh() else { return };
         let mut banned =
             Banned { serials: BTreeSet::clone(&self.0.further_bans.load()), ..Banned::default() };
         banned.serials.extend(record.certificates.keys().map(ToString::to_string));

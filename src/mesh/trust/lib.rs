@@ -1,4 +1,4 @@
-//! The record of trust: the roots, servers and bans of a mesh, signed by a server and passed on by every member (ADR 0080).
+//! The record of trust: the roots, servers, bans and operators of a mesh, signed by a server and passed on by every member (ADR 0080).
 //! `core` has the decisions as pure code. When to exchange the record, and with whom, is up to the callers.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]

@@ -18,6 +18,8 @@ pub(super) struct Audit {
     who: String,
     method: Method,
     what: String,
+    /// The author, once the client is authenticated.
+    pub(super) author: Option<String>,
     ended: bool,
 }
 
@@ -34,6 +36,7 @@ impl Audit {
             who: caller.to_string(),
             method: request.method().clone(),
             what: truncate_str(target, MAX_FIELD_LEN).to_owned(),
+            author: None,
             ended: false,
         }
     }
@@ -43,7 +46,8 @@ impl Audit {
         self.ended = true;
         let detail =
             response.extensions().get::<Detail>().map_or("", |detail| truncate_str(&detail.0, MAX_FIELD_LEN));
-        let author = response.extensions().get::<Author>().map(|author| author.0.as_str());
+        let author =
+            response.extensions().get::<Author>().map(|author| author.0.as_str()).or(self.author.as_deref());
         let (who, method, what) = (&self.who, &self.method, &self.what);
         let (outcome, status) = (result.as_str(), response.status().as_u16());
         if result == AdminResult::Ok {
@@ -59,7 +63,7 @@ impl Drop for Audit {
         if !self.ended {
             let (who, method, what) = (&self.who, &self.method, &self.what);
             let detail = "the client disconnected; the change continues";
-            tracing::warn!(target: AUDIT, who, %method, what, outcome = "unknown", detail, "change through the admin API");
+            tracing::warn!(target: AUDIT, who, author = self.author.as_deref(), %method, what, outcome = "unknown", detail, "change through the admin API");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The author of a change, as recorded in the store: a user of this machine, a client with the token, or the address of
-//! a client.
+//! The author of a change, as recorded in the store: an operator, a user of this machine, a client with the token, or the
+//! address of a client.
 
 use std::{
     fs::File,
@@ -8,29 +8,41 @@ use std::{
     path::Path,
 };
 
-use http::Request;
+use http::{HeaderMap, Request};
 
-use super::{Problem, caller::Caller, context::Context, guard};
+use super::{Problem, caller::Caller, client::Client, context::Context, guard};
 use outrigger_net::SockDiag;
 use outrigger_store::Store;
+use outrigger_types::operator::OPERATOR_AUTHOR;
 
 /// Returns the store with the permissions of the client. For a change, it records the client as the author.
 pub(super) async fn store_for<B>(
     context: &Context,
-    caller: &Caller,
+    client: &Client,
     request: &Request<B>,
 ) -> Result<Option<Store>, Problem> {
     let Some(store) = context.handlers.store.read()? else { return Ok(None) };
     let store = if guard::is_change(request.method()) {
-        let sudo_user = request.headers().get("x-outrigger-user").and_then(|name| name.to_str().ok());
-        store.on_behalf_of(&author(caller, context.auth.requires_token(), sudo_user).await)
+        store.on_behalf_of(&of_change(context, client, request.headers()).await)
     } else {
         store.on_behalf_of("reader")
     };
-    Ok(Some(match context.auth.operator_token(request.headers()) {
-        Some(token) => store.with_token(token),
+    Ok(Some(match client.credential.clone() {
+        Some(credential) => store.with_token(credential),
         None => store,
     }))
+}
+
+/// Who makes a change: `operator/ada` for a verified operator, else the user or the address.
+pub(super) async fn of_change(context: &Context, client: &Client, headers: &HeaderMap) -> String {
+    let user = user(context, &client.caller, headers).await;
+    client.operator().map_or_else(|| user.clone(), |operator| operator.author(&user))
+}
+
+/// The user or the address from which a request comes.
+pub(super) async fn user(context: &Context, caller: &Caller, headers: &HeaderMap) -> String {
+    let sudo_user = headers.get("x-outrigger-user").and_then(|name| name.to_str().ok());
+    author(caller, context.auth.requires_token(), sudo_user).await
 }
 
 /// The author for `caller`: `user/alice`, `uid/1000` if the user has no name here, `token/10.0.0.5` or
@@ -49,6 +61,10 @@ async fn author(caller: &Caller, has_token: bool, sudo_user: Option<&str>) -> St
     }
     match caller {
         Caller::Unix { .. } => "unix".to_owned(),
+        Caller::Member { user, .. } if is_user_name(user) && !user.contains(OPERATOR_AUTHOR) => {
+            user.to_string()
+        }
+        Caller::Member { .. } => "unknown".to_owned(),
         Caller::Tcp { peer, .. } if has_token => format!("token/{}", peer.ip().to_canonical()),
         Caller::Tcp { peer, .. } => format!("address/{}", peer.ip().to_canonical()),
     }
@@ -59,6 +75,7 @@ fn local_uid(caller: &Caller) -> Option<u32> {
     let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
     match *caller {
         Caller::Unix { uid } => uid,
+        Caller::Member { .. } => None,
         Caller::Tcp { peer, local } => SockDiag::new().ok()?.connected_uid(canonical(peer), canonical(local)),
     }
 }

@@ -1,9 +1,9 @@
 //! The client of a connection to the admin API, for access checks and the audit log.
 
-use std::{fmt, net::SocketAddr};
+use std::{fmt, net::SocketAddr, sync::Arc};
 
 /// The client of a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Caller {
     /// A client on the network.
     Tcp {
@@ -17,6 +17,13 @@ pub(super) enum Caller {
         /// The user ID, if the kernel reports it.
         uid: Option<u32>,
     },
+    /// A member that hands over the signed request of an operator.
+    Member {
+        /// Its proved service.
+        service: Arc<str>,
+        /// The user or the address from which it claims to have the request.
+        user: Arc<str>,
+    },
 }
 
 impl fmt::Display for Caller {
@@ -25,6 +32,7 @@ impl fmt::Display for Caller {
             Self::Tcp { peer, .. } => peer.fmt(f),
             Self::Unix { uid: Some(uid) } => write!(f, "unix socket, uid {uid}"),
             Self::Unix { uid: None } => f.write_str("unix socket"),
+            Self::Member { service, .. } => write!(f, "a sidecar of {service}"),
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The paths that change the mesh. This crate authenticates their requests; the crate `changes` answers them.
 
 use http::Request;
-use hyper::body::Incoming;
 
+use crate::body::Body;
 use outrigger_store::Store;
 use outrigger_types::RecordKind;
 
@@ -13,7 +13,7 @@ pub struct ChangeRequest {
     /// The part of the path that names an entry, still percent-encoded; empty if there is none.
     pub name: String,
     /// The request, with its body unread.
-    pub request: Request<Incoming>,
+    pub request: Request<Body>,
     /// The store, which records the client as the author of writes.
     pub store: Store,
 }

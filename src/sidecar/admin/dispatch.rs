@@ -3,33 +3,41 @@
 use std::sync::Arc;
 
 use http::{Request, StatusCode};
-use hyper::body::Incoming;
 
 use super::{
-    Handlers, Problem, ReloadMode, ReportFuture, Scope,
+    Handlers, OperatorOrder, Problem, ReloadMode, ReportFuture, Scope,
     audit::Audit,
     author,
-    body::{parse, read_body},
+    body::{Body, parse, read_body},
     caller::Caller,
+    client::Client,
     context::Context,
     dashboard,
-    endpoints::{ENDPOINTS, EXPLAIN, Handler, INTENTIONS, NAME, TARGETS},
-    guard, inspect, keyring, kv, local_users, masking,
+    endpoints::{
+        ENDPOINTS, EXPLAIN, Handler, INTENTIONS, TARGETS, is_for_server, matches_pattern, path_param,
+    },
+    guard, inspect, keyring, kv, local_users, masking, operators,
     query::parse_flag,
-    raft,
+    raft, relay,
     response::{self, AdminResponse, Author},
+    signed,
+    token_auth::no_operator,
 };
 use crate::changes::ChangeRequest;
 use outrigger_api::Document as _;
-use outrigger_api::sidecar::{Index, IndexEntry, LogChange, LogLevel, RemovalReport, RemovalRequest};
+use outrigger_api::sidecar::{
+    Index, IndexEntry, LogChange, LogLevel, NewOperator, OperatorChange, OperatorReport, RemovalReport,
+    RemovalRequest,
+};
 use outrigger_store::Store;
 use outrigger_telemetry::metrics::{AdminResult, OPENMETRICS};
-use outrigger_types::Secret;
+use outrigger_types::{Credential, operator::SignedRequest};
 
 /// Handles one request.
-pub(super) async fn handle(context: &Context, caller: &Caller, request: Request<Incoming>) -> AdminResponse {
-    let audit = changes_something(&request).then(|| Audit::begin(caller, &request));
-    let response = route(context, caller, request).await.unwrap_or_else(|problem| problem.to_response());
+pub(super) async fn handle(context: &Context, caller: &Caller, request: Request<Body>) -> AdminResponse {
+    let mut audit = changes_something(&request).then(|| Audit::begin(caller, &request));
+    let response =
+        route(context, caller, audit.as_mut(), request).await.unwrap_or_else(|problem| problem.to_response());
     let result = match response.status() {
         StatusCode::UNAUTHORIZED => AdminResult::Unauthenticated,
         status if status.is_client_error() => AdminResult::Refused,
@@ -52,7 +60,8 @@ fn changes_something<B>(request: &Request<B>) -> bool {
 async fn route(
     context: &Context,
     caller: &Caller,
-    request: Request<Incoming>,
+    audit: Option<&mut Audit>,
+    request: Request<Body>,
 ) -> Result<AdminResponse, Problem> {
     guard::check_caller(&request, context.scope, caller, &context.hosts)?;
     // A browser cannot send a token for a page. The files contain no data.
@@ -63,10 +72,19 @@ async fn route(
         return Ok(response::content(file.content_type, file.text));
     }
     // Probes have no token, and health contains no secrets.
-    let is_probe =
-        matches!(request.uri().path(), "/livez" | "/readyz") && !guard::is_change(request.method());
-    if !is_probe && let Err(denied) = context.auth.authenticate(request.headers(), caller).await {
-        return Ok(denied);
+    let (method, path) = (request.method(), request.uri().path());
+    let is_probe = matches!(path, "/livez" | "/readyz") && !guard::is_change(method);
+    let is_public = context.scope == Scope::MetricsOnly || matches!(path, "/" | "/metrics");
+    let client = &if is_probe || (is_public && !context.auth.requires_token()) {
+        Client::anonymous(caller)
+    } else {
+        match context.auth.authenticate(&request, caller, context.handlers.service.read().as_deref()).await {
+            Ok(client) => client,
+            Err(denied) => return Ok(denied),
+        }
+    };
+    if let Some(audit) = audit {
+        audit.author = Some(author::of_change(context, client, request.headers()).await);
     }
     let scope = if context.has_public_targets && request.uri().path() == TARGETS {
         Scope::Full
@@ -84,67 +102,111 @@ async fn route(
         guard::check_change(request.headers())?;
     }
     let name = path_param(pattern, request.uri().path()).unwrap_or_default().to_owned();
+    let is_for_admins = changes_something(&request) || matches!(handler, Handler::Snapshot);
+    if let Some(refusal) = client.role_refusal(method, path, is_for_admins) {
+        return Ok(refusal);
+    }
     // There, a client that is not trusted has the keys of its service.
     let is_of_keys = matches!(handler, Handler::Kv | Handler::Leases | Handler::Lease);
-    let needs_trust = (changes_something(&request) && !is_of_keys) || matches!(handler, Handler::Snapshot);
-    if needs_trust && !local_users::is_trusted(context, caller, request.headers()).await {
+    if is_for_admins && !is_of_keys && !local_users::is_trusted(context, client).await {
         return Err(local_users::refusal());
     }
-    let is_masked =
-        masking::applies_to(pattern) && !local_users::is_trusted(context, caller, request.headers()).await;
-    let response = call_handler(context, caller, (handler, name), request).await?;
+    let is_masked = masking::applies_to(pattern) && !local_users::is_trusted(context, client).await;
+    let response = match &client.signed {
+        Some(signature) => {
+            Box::pin(handle_signed(context, client, signature, (handler, name), request)).await
+        }
+        None => call_handler(context, client, (handler, name), request).await,
+    }?;
     if is_masked { masking::mask(response).await } else { Ok(response) }
+}
+
+/// Checks the rest of a signature, and has the request carried out here or by the server that it names.
+async fn handle_signed(
+    context: &Context,
+    client: &Client,
+    signature: &SignedRequest,
+    handler: (&Handler, String),
+    request: Request<Body>,
+) -> Result<AdminResponse, Problem> {
+    let (head, body) = signed::accept(context, &client.caller, signature, request).await?.into_parts();
+    let request = || Request::from_parts(head.clone(), Body::Read(body.clone()));
+    let is_for_server = client.credential.is_some() && is_for_server(&head.method, head.uri.path());
+    let ticket = signature.challenge.server_ticket.as_deref();
+    if let Some(ticket) = ticket.filter(|_| is_for_server && !matches!(client.caller, Caller::Member { .. }))
+    {
+        let user = author::user(context, &client.caller, &head.headers).await;
+        return match relay::relay(context, (signature, ticket), user, request()).await? {
+            Some(response) => Ok(response),
+            None if client.operator().is_some() => {
+                Err(Problem::new(StatusCode::FORBIDDEN, "the server does not know this operator"))
+            }
+            None => call_handler(context, &Client::anonymous(&client.caller), handler, request()).await,
+        };
+    }
+    let result = call_handler(context, client, handler, request()).await;
+    let response = result.unwrap_or_else(|problem| problem.to_response());
+    Ok(if is_for_server && client.may_change() { signed::explain_denial(response) } else { response })
 }
 
 async fn call_handler(
     context: &Context,
-    caller: &Caller,
+    client: &Client,
     (handler, name): (&Handler, String),
-    request: Request<Incoming>,
+    request: Request<Body>,
 ) -> Result<AdminResponse, Problem> {
     let handlers = &context.handlers;
     match handler {
         Handler::Index => Ok(response::document(&index(context.scope))),
-        Handler::Live => liveness(context, &request),
+        Handler::Live => liveness(context, &request).await,
         Handler::Ready => readiness(handlers, &request),
         Handler::Metrics => metrics(handlers, response::prefers_openmetrics(request.headers())).await,
         Handler::OpenApi => Ok(response::content("application/json", outrigger_api::OPENAPI)),
         Handler::Document(build) => context.dump(|| build(handlers)).await,
-        Handler::Intentions if guard::is_change(request.method()) => evaluate_request(context, request).await,
+        Handler::Intentions if guard::is_change(request.method()) => {
+            evaluate_request(context, client, request).await
+        }
         Handler::Intentions => context.dump(|| Ok(handlers.intentions.read()?.to_json())).await,
         Handler::Change(_) | Handler::Kv | Handler::Leases | Handler::Lease => {
-            let store = kv::require_store(author::store_for(context, caller, &request).await?)?;
-            let result = handle_store_request(context, caller, &store, (*handler, &name), request).await;
+            let store = kv::require_store(author::store_for(context, client, &request).await?)?;
+            let result = handle_store_request(context, client, &store, (*handler, &name), request).await;
             // Rejections have an author, too.
             let mut response = result.unwrap_or_else(|problem| problem.to_response());
             response.extensions_mut().insert(Author(store.author().to_owned()));
             Ok(response)
         }
         Handler::Inspect(path) => {
-            let token = context.auth.operator_token(request.headers());
+            let token = client.credential.clone();
             handlers.inspect.run(inspect::read(*path, &name, token, request).await?).await
         }
         Handler::Certificates => Ok(response::document(&handlers.certificates.read()?)),
         Handler::Members => Ok(response::document(&handlers.members.run(()).await?)),
         Handler::Targets => Ok(response::document(&handlers.scrape_targets.run(()).await?)),
-        Handler::RemoveMember => remove_member(context, caller, request).await,
+        Handler::RemoveMember => remove_member(context, client, request).await,
         Handler::Keyring if guard::is_change(request.method()) => {
-            context.auth.require_operator(request.headers())?;
-            keyring_command(handlers, context.auth.operator_token(request.headers()), request).await
+            context.auth.require_operator(client)?;
+            keyring_command(handlers, client.credential.clone(), request).await
         }
         Handler::Keyring => Ok(response::document(&handlers.keyring.read()?)),
+        Handler::Operators if guard::is_change(request.method()) => {
+            change_operators(context, client, request).await
+        }
+        // A sidecar that has not started may not have read the record yet.
+        Handler::Operators => {
+            handlers.store.read().map(|_| response::document(&operators::list(context, client)))
+        }
         Handler::Raft => raft::status(handlers.store.read()?).map(|status| response::document(&status)),
         Handler::RaftMembers => {
             raft::members(handlers.store.read()?).await.map(|list| response::document(&list))
         }
         Handler::RaftCommand(verb) => {
-            context.auth.require_operator(request.headers())?;
-            let store = author::store_for(context, caller, &request).await?;
+            context.auth.require_operator(client)?;
+            let store = author::store_for(context, client, &request).await?;
             raft::execute(store, *verb, &read_body(request).await?).await
         }
         Handler::Snapshot => {
-            context.auth.require_operator(request.headers())?;
-            let store = author::store_for(context, caller, &request).await?;
+            context.auth.require_operator(client)?;
+            let store = author::store_for(context, client, &request).await?;
             raft::snapshot(store, parse_only_flag(request.uri().query(), "stale")?).await
         }
         Handler::Drain => drain(handlers, request).await,
@@ -155,15 +217,19 @@ async fn call_handler(
     }
 }
 
-fn liveness(context: &Context, request: &Request<Incoming>) -> Result<AdminResponse, Problem> {
+async fn liveness(context: &Context, request: &Request<Body>) -> Result<AdminResponse, Problem> {
     let response = response::health(context.handlers.liveness.read(), is_verbose(request)?);
     Ok(match context.scope {
-        Scope::Full => context.auth.announce(response, context.handlers.store.read().ok().flatten().as_ref()),
+        Scope::Full => {
+            let response =
+                context.auth.announce(response, context.handlers.store.read().ok().flatten().as_ref());
+            signed::challenge(context, request.headers(), response).await
+        }
         Scope::MetricsOnly => response,
     })
 }
 
-fn readiness(handlers: &Handlers, request: &Request<Incoming>) -> Result<AdminResponse, Problem> {
+fn readiness(handlers: &Handlers, request: &Request<Body>) -> Result<AdminResponse, Problem> {
     let verbose = is_verbose(request)?;
     Ok(response::health_report(
         handlers.readiness.read(),
@@ -175,10 +241,10 @@ fn readiness(handlers: &Handlers, request: &Request<Incoming>) -> Result<AdminRe
 /// Handles requests that read or write the store.
 async fn handle_store_request(
     context: &Context,
-    caller: &Caller,
+    client: &Client,
     store: &Store,
     (handler, name): (Handler, &str),
-    request: Request<Incoming>,
+    request: Request<Body>,
 ) -> Result<AdminResponse, Problem> {
     let Context { handlers, granted_leases, .. } = context;
     if let Handler::Change(path) = handler {
@@ -186,7 +252,7 @@ async fn handle_store_request(
         return handlers.change.run(ChangeRequest { path, name, request, store }).await;
     }
     let mut own = None;
-    if !local_users::is_trusted(context, caller, request.headers()).await {
+    if !local_users::is_trusted(context, client).await {
         own = Some(kv::OwnKeys::new(
             &handlers.service.read().ok_or_else(local_users::refusal)?,
             granted_leases,
@@ -201,16 +267,15 @@ async fn handle_store_request(
 
 async fn remove_member(
     context: &Context,
-    caller: &Caller,
-    request: Request<Incoming>,
+    client: &Client,
+    request: Request<Body>,
 ) -> Result<AdminResponse, Problem> {
-    context.auth.require_operator(request.headers())?;
+    context.auth.require_operator(client)?;
     // In a mesh without an operator, it needs the right to the files of the authority, as `ca revoke` does.
-    if !context.auth.has_operator() && !local_users::is_privileged(context, caller, request.headers()).await {
+    if !context.auth.has_operator() && !local_users::is_privileged(context, client).await {
         return Err(local_users::refusal());
     }
-    let (store, token) =
-        (author::store_for(context, caller, &request).await?, context.auth.operator_token(request.headers()));
+    let (store, token) = (author::store_for(context, client, &request).await?, client.credential.clone());
     let removal: RemovalRequest = parse(&read_body(request).await?, "a body like {\"node\": \"web-1\"}")?;
     let description = format!("remove {}", removal.node);
     let unchanged = if removal.dry_run { "dry run" } else { "not confirmed" };
@@ -224,8 +289,37 @@ async fn remove_member(
     ))
 }
 
-async fn evaluate_request(context: &Context, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
-    let token = context.auth.operator_token(request.headers());
+async fn change_operators(
+    context: &Context,
+    client: &Client,
+    request: Request<Body>,
+) -> Result<AdminResponse, Problem> {
+    let store = author::store_for(context, client, &request).await?;
+    let change = parse(&read_body(request).await?, "a body like {\"end\": \"ada\"}")?;
+    let operator = client.operator().filter(|_| client.may_change()).cloned();
+    if operator.is_none()
+        && !matches!(change, OperatorChange::Add(NewOperator { root_signature: Some(_), .. }))
+    {
+        return Err(no_operator());
+    }
+    let description = operators::describe(&change);
+    let order = OperatorOrder { change, operator, store };
+    let result = detached("change of the operators", context.handlers.change_operators.run(order)).await;
+    let describe = |report: &OperatorReport| {
+        format!("enforced by {}, not by {}", report.done.len(), report.failed.len())
+    };
+    Ok(response::with_outcome(
+        &description,
+        result.map(|report| (response::document(&report), describe(&report))),
+    ))
+}
+
+async fn evaluate_request(
+    context: &Context,
+    client: &Client,
+    request: Request<Body>,
+) -> Result<AdminResponse, Problem> {
+    let token = client.credential.clone();
     let payload = read_body(request).await?;
     context
         .handlers
@@ -233,16 +327,6 @@ async fn evaluate_request(context: &Context, request: Request<Incoming>) -> Resu
         .run((payload, token))
         .await
         .map(|document| response::document(&document))
-}
-
-/// Whether `path` matches the entry `pattern` of the list of paths.
-fn matches_pattern(pattern: &str, path: &str) -> bool {
-    pattern == path || path_param(pattern, path).is_some()
-}
-
-/// The part of `path` that matches `{name}` in `pattern`. It may contain slashes.
-fn path_param<'p>(pattern: &str, path: &'p str) -> Option<&'p str> {
-    pattern.strip_suffix(NAME).and_then(|before| path.strip_prefix(before)).filter(|name| !name.is_empty())
 }
 
 /// The paths that a listener serves.
@@ -281,7 +365,7 @@ async fn metrics(handlers: &Arc<Handlers>, prefers_openmetrics: bool) -> Result<
     outrigger_rt::spawn_blocking(render).await.map_err(|error| internal("metrics", &error))
 }
 
-async fn reload(handlers: &Handlers, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
+async fn reload(handlers: &Handlers, request: Request<Body>) -> Result<AdminResponse, Problem> {
     let dry_run = parse_only_flag(request.uri().query(), "dry_run")?;
     let mode = if dry_run { ReloadMode::DryRun } else { ReloadMode::Apply };
     read_body(request).await?;
@@ -290,14 +374,14 @@ async fn reload(handlers: &Handlers, request: Request<Incoming>) -> Result<Admin
     Ok(response::with_detail(response::document(&report), format!("changed: {changed}")))
 }
 
-async fn drain(handlers: &Handlers, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
+async fn drain(handlers: &Handlers, request: Request<Body>) -> Result<AdminResponse, Problem> {
     let action =
         if request.method() == http::Method::DELETE { &handlers.cancel_drain } else { &handlers.drain };
     read_body(request).await?;
     Ok(response::document(&action.run(()).await?))
 }
 
-async fn renew(handlers: &Handlers, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
+async fn renew(handlers: &Handlers, request: Request<Body>) -> Result<AdminResponse, Problem> {
     read_body(request).await?;
     // A token is valid once, so the certificates that it pays for must be installed.
     detached("renewal", handlers.renew.run(())).await.map(|report| response::document(&report))
@@ -309,8 +393,8 @@ async fn renew(handlers: &Handlers, request: Request<Incoming>) -> Result<AdminR
 )]
 async fn keyring_command(
     handlers: &Handlers,
-    token: Option<Secret>,
-    request: Request<Incoming>,
+    token: Option<Credential>,
+    request: Request<Body>,
 ) -> Result<AdminResponse, Problem> {
     if request.uri().query().is_some() {
         return Err(Problem::bad_request("this path takes no query; use the body"));
@@ -335,7 +419,7 @@ async fn detached<T: Send + 'static>(what: &str, work: ReportFuture<T>) -> Resul
     tokio::spawn(work).await.map_err(|error| internal(what, &error))?
 }
 
-async fn set_log_level(handlers: &Handlers, request: Request<Incoming>) -> Result<AdminResponse, Problem> {
+async fn set_log_level(handlers: &Handlers, request: Request<Body>) -> Result<AdminResponse, Problem> {
     let change: LogChange = parse(&read_body(request).await?, "a body like {\"level\": \"debug\"}")?;
     handlers.set_log_level.run(change.level).await?;
     let current = LogLevel { level: handlers.log_level.read() };

@@ -1,5 +1,6 @@
 //! All paths of the admin API with their purpose, methods and scope.
 
+use http::Method;
 use serde_json::Value;
 
 use self::Handler::*;
@@ -34,6 +35,7 @@ pub(super) enum Handler {
     Targets,
     RemoveMember,
     Keyring,
+    Operators,
     Kv,
     Leases,
     Lease,
@@ -55,8 +57,26 @@ impl Handler {
     }
 }
 
+/// Whether a server carries out the request if an operator has signed it: it changes the store or the operators.
+pub(super) fn is_for_server(method: &Method, path: &str) -> bool {
+    let handler =
+        ENDPOINTS.iter().find(|(pattern, ..)| matches_pattern(pattern, path)).map(|(_, handler, ..)| handler);
+    super::guard::is_change(method)
+        && matches!(handler, Some(Change(_) | Kv | Leases | Lease | RaftCommand(_) | Operators))
+}
+
+/// Whether `path` matches the entry `pattern` of the list of paths.
+pub(super) fn matches_pattern(pattern: &str, path: &str) -> bool {
+    pattern == path || path_param(pattern, path).is_some()
+}
+
+/// The part of `path` that matches `{name}` in `pattern`. It may contain slashes.
+pub(super) fn path_param<'p>(pattern: &str, path: &'p str) -> Option<&'p str> {
+    pattern.strip_suffix(NAME).and_then(|before| path.strip_prefix(before)).filter(|name| !name.is_empty())
+}
+
 /// Path, handler, methods, purpose.
-pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 51] = [
+pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 52] = [
     ("/", Index, READ, "list of all paths"),
     ("/livez", Live, READ, "liveness probe; ?verbose"),
     ("/readyz", Ready, READ, "readiness probe; ?verbose"),
@@ -204,6 +224,12 @@ pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 51] = [
         Keyring,
         "GET, HEAD, POST",
         "gossip keys, by their marks; POST {\"install\": key}, {\"use\": mark} or {\"remove\": mark}",
+    ),
+    (
+        "/v1/operators",
+        Operators,
+        "GET, HEAD, POST",
+        "the operators; POST {\"add\": {\"name\", \"role\", \"key\"}} or {\"end\": name}",
     ),
     (
         KV,

@@ -2,7 +2,7 @@
 //! not be able to reach it for an attacker: not through a name that resolves to loopback (DNS rebinding), not from a
 //! page of another origin, not with a form.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use http::{
     HeaderMap, HeaderName, Method, StatusCode, Version,
@@ -43,6 +43,27 @@ pub(super) fn check_caller<B>(
         return Err(Problem::new(StatusCode::FORBIDDEN, "requests from another origin are not allowed"));
     }
     Ok(())
+}
+
+/// Checks that the command which has signed a request for `host` has connected to this listener. Otherwise a sidecar could
+/// give a command the challenge of another machine, and send the request there. Each machine is `localhost`, so that name
+/// counts only for a connection from this one, as from a tunnel.
+pub(super) fn check_signed_host(host: &str, caller: &Caller, hosts: &[String]) -> Result<(), Problem> {
+    let Caller::Tcp { peer, local } = caller else { return Ok(()) };
+    let is_meant = host.parse::<Authority>().is_ok_and(|name| {
+        let (bare, address) = (bare_host(name.host()), bare_host(name.host()).parse::<IpAddr>().ok());
+        let is_configured = hosts.iter().any(|known| bare_host(known).eq_ignore_ascii_case(bare));
+        let is_any_machine = is_allowed_host(&name, Ipv4Addr::LOCALHOST.into(), &[]);
+        match address.map(|address| address.to_canonical()) {
+            _ if is_configured => true,
+            Some(address) if address == local.ip().to_canonical() => true,
+            Some(address) if address != Ipv4Addr::LOCALHOST && address != Ipv6Addr::LOCALHOST => false,
+            _ if is_any_machine => peer.ip().to_canonical().is_loopback() || peer.ip() == local.ip(),
+            _ => is_allowed_host(&name, local.ip(), hosts),
+        }
+    });
+    let detail = "the Host in the signature is not that of this connection: use the address of this API, or a name in `admin.hosts`";
+    if is_meant { Ok(()) } else { Err(Problem::new(StatusCode::FORBIDDEN, detail)) }
 }
 
 /// Checks that a change was not sent by an HTML form.
@@ -101,6 +122,23 @@ mod tests {
     use http::Request;
 
     use super::*;
+
+    #[test]
+    fn a_request_that_was_signed_for_another_machine_is_refused() {
+        let is_taken = |host, peer: &str, hosts: &[String]| {
+            let caller =
+                Caller::Tcp { peer: peer.parse().unwrap(), local: "10.0.0.2:15000".parse().unwrap() };
+            check_signed_host(host, &caller, hosts).is_ok()
+        };
+        for host in ["127.0.0.1:15000", "localhost", "[::1]:9"] {
+            assert!(!is_taken(host, "10.0.0.1:77", &[]) && is_taken(host, "127.0.0.1:77", &[]), "{host}");
+        }
+        assert!(
+            is_taken("10.0.0.2:15000", "10.0.0.1:77", &[]) && !is_taken("10.0.0.1:15000", "10.0.0.1:77", &[])
+        );
+        assert!(!is_taken("web:15000", "127.0.0.1:77", &[]));
+        assert!(is_taken("localhost:15000", "172.17.0.1:77", &["localhost".to_owned()]));
+    }
 
     fn request(fields: &[(&str, &str)]) -> Request<()> {
         fields

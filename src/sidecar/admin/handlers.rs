@@ -12,19 +12,21 @@ use crate::{
     ReloadMode,
     changes::ChangeRequest,
     inspect::InspectRequest,
+    relay_messages::{Answer, Relayed},
     response::{AdminResponse, Problem},
 };
 use outrigger_api::{
     shared::{DryRunReport, IntentionList, PolicyList, RateLimitList, RouteList},
     sidecar::{
         Certificates, ConditionName, DrainReport, EffectiveConfig, GossipKeyList, HealthCheck, KeyringReport,
-        MemberList, ReloadReport, RemovalReport, RemovalRequest, Renewal, ScrapeTargets, ServiceList, Status,
+        MemberList, OperatorChange, OperatorReport, ReloadReport, RemovalReport, RemovalRequest, Renewal,
+        ScrapeTargets, ServiceList, Status,
     },
 };
 use outrigger_membership::KeyringCommand;
 use outrigger_store::Store;
 use outrigger_store_core::key::Revision;
-use outrigger_types::{Live, RecordKind, Secret};
+use outrigger_types::{Credential, Live, RecordKind, operator::Operator};
 
 /// The handlers of a sidecar. The comments between the fields name the crate that registers them.
 pub struct Handlers {
@@ -40,7 +42,7 @@ pub struct Handlers {
     /// Services and their endpoints.
     pub services: View<Result<ServiceList, Problem>>,
     /// Evaluates the request that the body describes on the sidecars of its target. The token may be the operator's.
-    pub evaluate_request: Action<(Bytes, Option<Secret>), DryRunReport>,
+    pub evaluate_request: Action<(Bytes, Option<Credential>), DryRunReport>,
     /// Answers a path that asks other members.
     pub inspect: Action<InspectRequest, AdminResponse>,
 
@@ -67,7 +69,9 @@ pub struct Handlers {
     pub renew: Action<(), Renewal>,
     /// Removes a machine from the mesh, with the client's access to the store and its token. Continues if the client
     /// disconnects.
-    pub remove_member: Action<(RemovalRequest, Option<Store>, Option<Secret>), RemovalReport>,
+    pub remove_member: Action<(RemovalRequest, Option<Store>, Option<Credential>), RemovalReport>,
+    /// Adds or ends an operator. Continues if the client disconnects.
+    pub change_operators: Action<OperatorOrder, OperatorReport>,
 
     // `lifecycle`
     /// Asks callers to use other instances, and waits for that. It stays so if the client disconnects.
@@ -83,7 +87,11 @@ pub struct Handlers {
     /// The gossip keys, by their marks; 404 without a mesh.
     pub keyring: View<Result<GossipKeyList, Problem>>,
     /// Changes the keyrings of all members, signed with the operator's token. Continues if the client disconnects.
-    pub keyring_command: Action<(KeyringCommand, Option<Secret>), KeyringReport>,
+    pub keyring_command: Action<(KeyringCommand, Option<Credential>), KeyringReport>,
+    /// The ticket of a server, if this sidecar needs one to carry out a signed change.
+    pub(crate) server_ticket: Action<(), Option<String>>,
+    /// Hands a signed change to that server; `None` if it does not know the key.
+    pub(crate) relay: Action<Relayed, Option<Answer>>,
     /// Reloads the configuration. Continues if the client disconnects.
     pub reload: Action<ReloadMode, ReloadReport>,
 
@@ -130,12 +138,15 @@ impl Handlers {
             certificates: View::unavailable(reason),
             renew: Action::unavailable(reason),
             remove_member: Action::unavailable(not_started),
+            change_operators: Action::unavailable(not_started),
             drain: Action::unavailable(reason),
             cancel_drain: Action::unavailable(reason),
             members: Action::unavailable(reason),
             scrape_targets: Action::unavailable(reason),
             keyring: View::unavailable(reason),
             keyring_command: Action::unavailable(reason),
+            server_ticket: Action::unavailable(reason),
+            relay: Action::unavailable(reason),
             reload: Action::unavailable(reason),
             metrics: View::default(),
             openmetrics: View::default(),
@@ -211,6 +222,16 @@ impl<I, T: Send + 'static> Action<I, T> {
         let reason = Arc::clone(reason);
         Self(Box::new(move |_| Box::pin(ready(Err(unavailable(&reason))))))
     }
+}
+
+/// A change of the operators, from an operator or with a signature that is still to be checked.
+pub struct OperatorOrder {
+    /// The change.
+    pub change: OperatorChange,
+    /// Its client, if that is an operator who may change the mesh. Otherwise it needs the signature of a root.
+    pub operator: Option<Operator>,
+    /// The store with the client as its author, if this sidecar has one.
+    pub store: Option<Store>,
 }
 
 /// An entry of shared configuration that a client writes.

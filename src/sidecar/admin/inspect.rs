@@ -2,14 +2,13 @@
 
 use bytes::Bytes;
 use http::Request;
-use hyper::body::Incoming;
 
 use crate::{
     Problem,
-    body::read_body,
+    body::{Body, read_body},
     query::{Query, percent_decode},
 };
-use outrigger_types::Secret;
+use outrigger_types::Credential;
 
 /// An authenticated request.
 pub struct InspectRequest {
@@ -21,8 +20,8 @@ pub struct InspectRequest {
     pub query: Query,
     /// Its body.
     pub body: Bytes,
-    /// The client's token, if it may be the operator's.
-    pub token: Option<Secret>,
+    /// The client's credential, if it is or may be an operator's.
+    pub token: Option<Credential>,
 }
 
 /// A path that asks other members.
@@ -54,8 +53,8 @@ pub enum View {
 pub(super) async fn read(
     path: InspectPath,
     name: &str,
-    token: Option<Secret>,
-    request: Request<Incoming>,
+    token: Option<Credential>,
+    request: Request<Body>,
 ) -> Result<InspectRequest, Problem> {
     let name =
         percent_decode(name).ok_or_else(|| Problem::bad_request("the path is not percent-encoded UTF-8"))?;

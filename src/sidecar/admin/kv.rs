@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Method, Request, StatusCode};
-use hyper::body::Incoming;
 
 pub(crate) use self::own_keys::GrantedLeases;
 pub use self::own_keys::OwnKeys;
@@ -25,7 +24,7 @@ use self::{
 };
 use super::{
     Handlers, Problem, await_applied,
-    body::{read_body, read_escaped_body},
+    body::{Body, read_body, read_escaped_body},
     entry_warnings,
     query::Query,
     response::{self, AdminResponse},
@@ -47,7 +46,7 @@ pub async fn handle(
     handlers: &Handlers,
     store: &Store,
     own: Option<&OwnKeys<'_>>,
-    request: Request<Incoming>,
+    request: Request<Body>,
 ) -> Result<AdminResponse, Problem> {
     let mut query = Query::parse(request.uri().query())?;
     let idempotency = IdempotencyKey::from_headers(request.headers())?;

@@ -13,6 +13,7 @@ pub mod base64;
 pub mod body;
 mod caller;
 pub mod changes;
+mod client;
 mod context;
 mod dashboard;
 mod dispatch;
@@ -27,27 +28,36 @@ mod local_users;
 mod masking;
 mod members;
 mod mesh;
+mod operators;
 pub mod query;
 mod raft;
+mod relay;
+mod relay_messages;
+mod relayed;
 mod reload;
 pub mod response;
 mod server;
+mod signed;
 mod targets;
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;
 #[cfg(test)]
 mod tests;
+mod tickets;
 mod timeouts;
 mod token_auth;
 
 pub use self::{
-    handlers::{Action, EntryCheck, EntryText, Handlers, ReportFuture, View},
+    context::ServeParams,
+    handlers::{Action, EntryCheck, EntryText, Handlers, OperatorOrder, ReportFuture, View},
     keyring::{command_mark, key_list, keyring_report, missed_by},
     members::{member_list, member_summary},
     mesh::{register_mesh, require_mesh},
+    relay::register_relay,
+    relayed::serve_members,
     reload::register_reload,
     response::Problem,
-    server::{Listener, ServeParams, serve},
+    server::{Listener, serve},
     targets::scrape_target,
     timeouts::STORE_TIMEOUT,
 };

@@ -3,19 +3,22 @@
 
 use std::path::Path;
 
-use http::{HeaderMap, StatusCode};
+use http::StatusCode;
 
-use super::{Problem, caller::Caller, context::Context};
+use super::{Problem, caller::Caller, client::Client, context::Context};
 use outrigger_net::{SockDiag, canonical};
 
-/// Whether the client is root or the sidecar's user, or has a token.
-pub(super) async fn is_privileged(context: &Context, caller: &Caller, headers: &HeaderMap) -> bool {
+/// Whether the client is root or the sidecar's user, or has a token other than a reader's.
+pub(super) async fn is_privileged(context: &Context, client: &Client) -> bool {
+    if client.operator().is_some() {
+        return client.may_change();
+    }
     // Without the listener's token, a request does not get this far.
-    if context.auth.requires_token() || context.auth.is_operator(headers) {
+    if context.auth.requires_token() {
         return true;
     }
     // The mode of a Unix socket admits nobody else.
-    let Caller::Tcp { peer, local } = *caller else { return true };
+    let Caller::Tcp { peer, local } = client.caller else { return true };
     let owner =
         SockDiag::new().ok().and_then(|kernel| kernel.connection_owner(canonical(peer), canonical(local)));
     let Some(owner) = owner.filter(|owner| owner.uid == 0 || Some(owner.uid) == outrigger_rt::uid()) else {
@@ -25,9 +28,9 @@ pub(super) async fn is_privileged(context: &Context, caller: &Caller, headers: &
     outrigger_rt::spawn_blocking(move || !is_own_socket(owner.inode)).await.unwrap_or(false)
 }
 
-/// Whether the client may change this sidecar and its service, and use all keys of applications.
-pub(super) async fn is_trusted(context: &Context, caller: &Caller, headers: &HeaderMap) -> bool {
-    !context.is_restricted || is_privileged(context, caller, headers).await
+/// Whether the client may change this sidecar and its service, and use all keys of applications. A reader never may.
+pub(super) async fn is_trusted(context: &Context, client: &Client) -> bool {
+    (!context.is_restricted && client.operator().is_none()) || is_privileged(context, client).await
 }
 
 /// The refusal for a client that is neither.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::Problem;
+pub use outrigger_types::percent_decode;
 
 /// Most items in one response.
 pub const MAX_PAGE_SIZE: usize = 1000;
@@ -99,23 +100,6 @@ pub fn parse_flag(text: &str) -> Option<bool> {
         "false" | "0" => Some(false),
         _ => None,
     }
-}
-
-/// Percent-decodes `text`; `None` if it is not percent-encoded UTF-8.
-pub fn percent_decode(text: &str) -> Option<String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
-        bytes.push(match byte {
-            b'%' => hex_digit(rest.next()?)? << 4 | hex_digit(rest.next()?)?,
-            other => other,
-        });
-    }
-    String::from_utf8(bytes).ok()
-}
-
-fn hex_digit(byte: u8) -> Option<u8> {
-    char::from(byte).to_digit(16).and_then(|value| u8::try_from(value).ok())
 }
 
 #[cfg(test)]

@@ -158,6 +158,11 @@ pub(super) fn json(status: StatusCode, value: &Value) -> AdminResponse {
     build_response(status, "application/json", format!("{value:#}\n"))
 }
 
+/// A problem document that another sidecar has written.
+pub(super) fn problem(status: StatusCode, value: &Value) -> AdminResponse {
+    build_response(status, "application/problem+json", format!("{value}\n"))
+}
+
 /// A response other than JSON, with status 200.
 pub fn content(content_type: &'static str, body: impl Into<Bytes>) -> AdminResponse {
     build_response(StatusCode::OK, content_type, body)

@@ -8,19 +8,22 @@ use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{
     net::{TcpListener, UnixListener},
-    sync::{Semaphore, watch},
+    sync::watch,
     task::JoinSet,
     time::{sleep, timeout},
 };
 
 use super::{
-    Handlers, Scope, caller::Caller, context::Context, dispatch, kv::GrantedLeases, response::AdminResponse,
+    Scope,
+    body::Body,
+    caller::Caller,
+    context::{Context, ServeParams},
+    dispatch,
+    response::AdminResponse,
     token_auth::TokenAuthenticator,
 };
-use outrigger_api::params::Access;
 use outrigger_net::{SocketFile, Stream};
-use outrigger_probes::{NoResponse, Probes};
-use outrigger_telemetry::metrics::AdminMetrics;
+use outrigger_probes::NoResponse;
 
 /// Most connections at the same time. People and scrapers need only a few; more is a mistake or an attack.
 const MAX_CONNECTIONS: usize = 64;
@@ -50,20 +53,6 @@ pub enum Listener {
     Unix(UnixListener, Arc<SocketFile>),
 }
 
-/// Configuration of a listener.
-pub struct ServeParams {
-    /// Provides the data and executes commands.
-    pub handlers: Arc<Handlers>,
-    /// Which paths are served.
-    pub scope: Scope,
-    /// Required tokens and allowed hosts.
-    pub access: Access,
-    /// The probes of the pod, which [`Scope::MetricsOnly`] runs for the kubelet.
-    pub probes: Arc<Probes>,
-    /// Request counters.
-    pub metrics: AdminMetrics,
-}
-
 /// Serves the API on `listener` until `drain` is true or its sender is dropped. Then closes the connections, which
 /// takes at most ten seconds, and returns.
 ///
@@ -79,25 +68,13 @@ pub(super) async fn serve_with_head_timeout(
     mut drain: watch::Receiver<bool>,
     head_timeout: Duration,
 ) {
-    let ServeParams { handlers, scope, access, probes, metrics } = config;
-    let Access { token, hosts, operator, is_restricted, has_public_targets } = access;
     // A Unix socket has its file mode, and metrics need no token.
-    let needs_token = scope == Scope::Full && matches!(listener, Listener::Tcp(_));
-    let auth = TokenAuthenticator::new(token.filter(|_| needs_token), operator);
-    let dump_permits = Semaphore::new(1);
-    let context = Arc::new(Context {
-        handlers,
-        scope,
-        hosts,
-        auth,
-        is_restricted,
-        has_public_targets,
-        granted_leases: GrantedLeases::default(),
-        probes,
-        metrics,
-        dump_permits,
-        head_timeout,
-    });
+    let needs_token = config.scope == Scope::Full && matches!(listener, Listener::Tcp(_));
+    let auth = TokenAuthenticator::new(
+        config.access.token.clone().filter(|_| needs_token),
+        config.operators.clone(),
+    );
+    let context = Arc::new(Context::new(config, auth));
     let mut connections = JoinSet::new();
     let mut accept_failing = false;
     let draining = drain.clone();
@@ -112,7 +89,13 @@ pub(super) async fn serve_with_head_timeout(
             Ok((stream, caller)) if connections.len() >= limit(&context, &caller) => refuse(&stream),
             Ok((stream, caller)) => {
                 accept_failing = false;
-                connections.spawn(connection(stream, caller, Arc::clone(&context), draining.clone()));
+                connections.spawn(connection(
+                    stream,
+                    caller,
+                    Arc::clone(&context),
+                    head_timeout,
+                    draining.clone(),
+                ));
             }
             // The client disconnected before its connection was accepted.
             Err(error) if is_connection_error(&error) => {}
@@ -133,7 +116,7 @@ pub(super) async fn serve_with_head_timeout(
 fn limit(context: &Context, caller: &Caller) -> usize {
     match caller {
         Caller::Tcp { peer, .. } if context.probes.kubelet.is_at(peer.ip()) => 2 * MAX_CONNECTIONS,
-        Caller::Tcp { .. } | Caller::Unix { .. } => MAX_CONNECTIONS,
+        Caller::Tcp { .. } | Caller::Unix { .. } | Caller::Member { .. } => MAX_CONNECTIONS,
     }
 }
 
@@ -182,11 +165,17 @@ async fn drained(drain: &mut watch::Receiver<bool>) {
     let _ = drain.wait_for(|draining| *draining).await;
 }
 
-async fn connection(stream: Stream, caller: Caller, context: Arc<Context>, mut drain: watch::Receiver<bool>) {
+async fn connection(
+    stream: Stream,
+    caller: Caller,
+    context: Arc<Context>,
+    head_timeout: Duration,
+    mut drain: watch::Receiver<bool>,
+) {
     let service = service_fn(|request| respond(&context, &caller, request));
     let conn = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(context.head_timeout)
+        .header_read_timeout(head_timeout)
         .max_buf_size(MAX_HEAD)
         .serve_connection(TokioIo::new(stream), service);
     let mut conn = pin!(conn);
@@ -213,5 +202,5 @@ async fn respond(
     {
         return Ok(response?.map(Full::from));
     }
-    Ok(dispatch::handle(context, caller, head.map(|()| body)).await)
+    Ok(dispatch::handle(context, caller, head.map(|()| Body::Unread(body))).await)
 }

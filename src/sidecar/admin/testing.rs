@@ -222,6 +222,7 @@ async fn listen(register: Register, access: Access, scope: Scope, head_timeout: 
     let serving = ServeParams {
         handlers: Arc::new(handlers),
         scope,
+        operators: outrigger_identity::operators::Operators::new(access.operator),
         access,
         probes: Arc::default(),
         metrics: AdminMetrics::resolve(&registry),

@@ -55,7 +55,7 @@ async fn every_listed_path_answers() {
     let api = start(Scope::Full).await;
     let index = api.get("/").await.json();
     let listed = index["endpoints"].as_array().unwrap();
-    assert_eq!(listed.len(), 51);
+    assert_eq!(listed.len(), 52);
     for endpoint in listed {
         if endpoint["methods"].as_array().unwrap().contains(&json!("GET")) {
             let path = endpoint["path"].as_str().unwrap();
@@ -283,6 +283,7 @@ async fn a_unix_socket_needs_no_token_and_is_removed_when_its_server_stops() {
     let store = Store::Memory(MemoryStore::new("node/web"));
     let backend = Arc::new(Fake { store: Some(store), ..Fake::default() });
     let serving = ServeParams {
+        operators: outrigger_identity::operators::Operators::default(),
         handlers: Arc::new(backend.handlers()),
         scope: Scope::Full,
         access: Access { token: Some(Secret::new(TOKEN)), ..Access::default() },

@@ -12,9 +12,12 @@ use super::startup::RunError;
 use outrigger_admin::{self as admin, Listener, Scope, ServeParams};
 use outrigger_api::params::Access;
 use outrigger_config::Config;
+use outrigger_membership::Handle;
 use outrigger_net::{self as net, SocketFile};
 use outrigger_probes::{self as probes, Kubelet, Probes};
 use outrigger_process::state::Process;
+use outrigger_rt::Phase;
+use outrigger_store::StoreMode;
 use outrigger_telemetry::metrics::AdminMetrics;
 use outrigger_types::EndpointAddress;
 
@@ -74,7 +77,7 @@ impl AdminSockets {
     /// Serves until the sender of `shutdown` is dropped.
     pub(super) fn serve(
         self,
-        handlers: admin::Handlers,
+        handlers: &Arc<admin::Handlers>,
         access: &Access,
         shutdown: &watch::Receiver<bool>,
         process: &mut Process,
@@ -88,18 +91,32 @@ impl AdminSockets {
         };
         let metrics = self.metrics.map(tcp).transpose()?;
         let metrics = metrics.map(|listener| (listener, Scope::MetricsOnly));
-        let handlers = Arc::new(handlers);
         for (listener, scope) in [(admin, Scope::Full)].into_iter().chain(metrics) {
-            let serving = ServeParams {
-                handlers: Arc::clone(&handlers),
-                scope,
-                access: access.clone(),
-                probes: Arc::clone(&self.probes),
-                metrics: AdminMetrics::resolve(&process.registry),
-            };
+            let serving =
+                ServeParams { scope, probes: Arc::clone(&self.probes), ..params(handlers, access, process) };
             process.tasks.spawn("admin", admin::serve(listener, serving, shutdown.clone()));
         }
         Ok(())
+    }
+}
+
+/// Carries out the signed changes that other members hand to this sidecar, if it is a server of the store.
+pub(super) fn serve_members(handlers: &Arc<admin::Handlers>, mesh: Option<Handle>, process: &mut Process) {
+    let store = process.state.running().bundle.store.as_ref().map(|store| store.mode);
+    let Some(mesh) = mesh.filter(|_| store == Some(StoreMode::Server)) else { return };
+    let serving =
+        admin::serve_members(params(handlers, &Access::default(), process), mesh, Arc::clone(&process.state));
+    process.spawn_until(Phase::Stopped, "relayed changes", serving);
+}
+
+fn params(handlers: &Arc<admin::Handlers>, access: &Access, process: &Process) -> ServeParams {
+    ServeParams {
+        handlers: Arc::clone(handlers),
+        scope: Scope::Full,
+        access: access.clone(),
+        operators: process.state.operators.clone(),
+        probes: Arc::default(),
+        metrics: AdminMetrics::resolve(&process.registry),
     }
 }
 

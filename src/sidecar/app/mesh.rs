@@ -52,17 +52,17 @@ pub(super) async fn open(
 ) -> Result<(Option<Membership>, Option<OpenedStore>), RunError> {
     let context = "cannot take part in the mesh";
     let (bundle, registry) = (Arc::clone(bundle), Arc::clone(&process.registry));
-    let lookup = lookup(Arc::clone(resolver));
+    let (lookup, operators) = (lookup(Arc::clone(resolver)), process.state.operators.clone());
     let opened = process.mesh_thread.run(async move {
         let mut membership = None;
         if let Some(params) = bundle.mesh.clone() {
             let mesh = identity.as_ref().map(|identity| Arc::clone(&identity.mesh));
             let trust = identity.as_ref().and_then(|identity| identity.trust.clone());
             let bound = Membership::bind(params, mesh, trust, &registry, lookup).await;
-            membership =
-                Some(bound.map_err(RunError::start(context))?.with_operator(bundle.admin.access.operator));
+            membership = Some(bound.map_err(RunError::start(context))?.with_operators(operators.clone()));
         }
-        let store = store::open(&bundle, membership.as_ref(), identity.as_ref(), &registry).await?;
+        let store =
+            store::open(&bundle, membership.as_ref(), identity.as_ref(), operators, &registry).await?;
         Ok((membership, store))
     });
     opened.await.unwrap_or_else(|| Err(RunError::start(context)("its thread has stopped")))

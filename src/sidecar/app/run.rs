@@ -6,7 +6,7 @@ use tokio::sync::watch;
 
 use super::{
     admin_handlers,
-    admin_sockets::AdminSockets,
+    admin_sockets::{self, AdminSockets},
     capture,
     config_file::LoadedFile,
     kubernetes::{self, Kubernetes},
@@ -240,23 +240,25 @@ async fn start(
         Parts { state: Arc::clone(&state), cell, identity, membership, store, failed_lookups, span_export };
     let mut handlers = admin_handlers::running(process, &log, parts.store.clone());
     lifecycle.register(&mut handlers);
-    register_features(&mut handlers, parts, &reload, observations, (renewal, signer), kubernetes, process);
+    let handlers =
+        register_features(handlers, parts, &reload, observations, (renewal, signer), kubernetes, process);
     let (admin_open, admin_shutdown) = watch::channel(false);
-    admin_sockets.serve(handlers, &bundle.admin.access, &admin_shutdown, process)?;
+    admin_sockets.serve(&handlers, &bundle.admin.access, &admin_shutdown, process)?;
     announce(&state, &plane);
     Ok(Serving { plane, reload, lifecycle, admin_open })
 }
 
 /// Lets the features register their handlers of the admin API, and starts those that need all `parts` of the sidecar.
 fn register_features(
-    handlers: &mut admin::Handlers,
+    mut registered: admin::Handlers,
     parts: Parts,
     reload: &ReloadHandle,
     observations: Arc<Observations>,
     (renewal, signer): (certificates::RenewHandle, Option<certificates::Signer>),
     kubernetes: Kubernetes,
     process: &mut Process,
-) {
+) -> Arc<admin::Handlers> {
+    let handlers = &mut registered;
     let (identity, membership) = (parts.identity.clone(), parts.membership.clone());
     let changes = Arc::new(Changes {
         state: Arc::clone(&parts.state),
@@ -273,9 +275,27 @@ fn register_features(
     admin::register_reload(handlers, reload.clone());
     let state = Arc::clone(&parts.state);
     admin::register_mesh(handlers, membership.clone(), Arc::clone(&state));
-    CertificateHandlers { identity: identity.clone(), renewal, signer, membership, state }.register(handlers);
+    admin::register_relay(handlers, changes.calls.clone(), parts.store.clone());
+    if let Some(mesh) = membership.clone() {
+        process.spawn_until(
+            Phase::Stopped,
+            "operators",
+            certificates::answer_about_operators(mesh, Arc::clone(&state)),
+        );
+    }
+    CertificateHandlers {
+        identity: identity.clone(),
+        renewal,
+        signer,
+        membership: membership.clone(),
+        state,
+    }
+    .register(handlers);
     diagnostics::start(handlers, parts, reload.clone(), process);
     kubernetes.start(changes, identity, process);
+    let handlers = Arc::new(registered);
+    admin_sockets::serve_members(&handlers, membership, process);
+    handlers
 }
 
 /// Follows the servers that the mesh announces, and starts the authority if this sidecar hosts one.
@@ -429,7 +449,7 @@ async fn start_identity(
     if certificates::may_wait(params) {
         let mut handlers = admin_handlers::at_start(process, log, &reason);
         diagnostics::register_waiting(&mut handlers, Arc::clone(&process.state), &reason);
-        sockets.try_clone()?.serve(handlers, &bundle.admin.access, &shutdown, process)?;
+        sockets.try_clone()?.serve(&Arc::new(handlers), &bundle.admin.access, &shutdown, process)?;
     }
     let started = certificates::start(params, bundle.mesh.as_ref(), &reason, process);
     let started = lifecycle::extend_start(|| reason.load().to_string(), Box::pin(started)).await;

@@ -54,6 +54,7 @@ pub(super) async fn open(
     bundle: &Config,
     membership: Option<&Membership>,
     identity: Option<&Identity>,
+    operators: outrigger_identity::operators::Operators,
     registry: &Arc<Registry>,
 ) -> Result<Option<OpenedStore>, RunError> {
     let Some(params) = bundle.store.clone() else { return Ok(None) };
@@ -83,7 +84,7 @@ pub(super) async fn open(
         promise_dir: gossip.data_dir.clone(),
         store: params.clone(),
         concerns: if bundle.kubernetes.is_some() { KUBERNETES_OWNERSHIP_RULES } else { OWNERSHIP_RULES },
-        operator: bundle.admin.access.operator,
+        operators,
     })
     .await
     .map_err(RunError::start("cannot take part in the store"))?;

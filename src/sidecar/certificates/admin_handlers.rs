@@ -1,4 +1,4 @@
-//! Answers the paths of the admin API that show and renew certificates, and the one that removes a member.
+//! Answers the paths of the admin API that show and renew certificates, remove a member, and change the operators.
 
 use std::sync::Arc;
 
@@ -7,6 +7,7 @@ use http::StatusCode;
 use crate::{
     RenewHandle, Signer,
     identity::Identity,
+    operators::OperatorChanges,
     removal::{RemovalError, Remover},
 };
 use outrigger_admin::{Handlers, Problem, require_mesh};
@@ -17,7 +18,7 @@ use outrigger_api::{
 use outrigger_membership as membership;
 use outrigger_process::state::ProcessState;
 use outrigger_store::Store;
-use outrigger_types::Secret;
+use outrigger_types::Credential;
 
 /// The parts of a running sidecar that these paths need.
 pub struct CertificateHandlers {
@@ -43,6 +44,12 @@ impl CertificateHandlers {
         });
         handlers.renew.register(own, |own, ()| own.renew());
         handlers.remove_member.register(own, Self::remove_member);
+        handlers.change_operators.register(own, |own, order| async move {
+            let signer = own.signer.clone().ok_or_else(|| Problem::conflict(NO_SERVER))?;
+            OperatorChanges { signer, state: Arc::clone(&own.state), members: own.membership.clone() }
+                .change(order)
+                .await
+        });
     }
 
     async fn renew(self: Arc<Self>) -> Result<Renewal, Problem> {
@@ -57,12 +64,10 @@ impl CertificateHandlers {
 
     async fn remove_member(
         self: Arc<Self>,
-        (request, store, token): (RemovalRequest, Option<Store>, Option<Secret>),
+        (request, store, token): (RemovalRequest, Option<Store>, Option<Credential>),
     ) -> Result<RemovalReport, Problem> {
         let members = require_mesh(self.membership.as_ref())?.clone();
-        let no_server = "this sidecar does not run the built-in certificate authority: run the command on a server \
-                         (`outrigger raft status` names them)";
-        let signer = self.signer.clone().ok_or_else(|| Problem::conflict(no_server))?;
+        let signer = self.signer.clone().ok_or_else(|| Problem::conflict(NO_SERVER))?;
         let remover = Remover {
             authority: Arc::clone(signer.authority()),
             signer,
@@ -79,3 +84,6 @@ impl CertificateHandlers {
         })
     }
 }
+
+const NO_SERVER: &str = "this sidecar does not run the built-in certificate authority: run the command on a server \
+                         (`outrigger raft status` names them)";

@@ -133,10 +133,11 @@ impl CertificateFetcher {
         let gossip_port = mesh.as_ref().map(|mesh| mesh.bind);
         let member_name =
             mesh.as_ref().filter(|_| config.node.is_none()).and_then(|mesh| mesh.node.parse().ok());
-        let own = config.clone();
+        let (own, operators) = (config.clone(), process.state.operators.clone());
         let reading = outrigger_rt::spawn_blocking(move || {
             let contacts = mesh.as_ref().map(membership::stored_contacts).unwrap_or_default();
             let trust = Trust::open(Some(&own.dir), Roots::Recorded);
+            trust.inform(operators);
             (machine::key(&own), trust, release_0_4::stored_list(&own.dir), contacts)
         });
         let (machine, trust, server_list, contacts) =

@@ -33,11 +33,13 @@ pub fn load(
 pub(super) async fn follow_bans(
     mesh: &Arc<MeshTls>,
     directory: Option<PathBuf>,
+    operators: outrigger_identity::operators::Operators,
 ) -> Result<Trust, NoCertificate> {
     let mesh = Arc::clone(mesh);
     let opening = outrigger_rt::spawn_blocking(move || {
         let trust = Trust::open(directory.as_deref(), Roots::Given);
         trust.attach(&mesh);
+        trust.inform(operators);
         trust
     });
     opening.await.map_err(|error| NoCertificate(error.to_string()))

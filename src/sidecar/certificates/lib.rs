@@ -17,6 +17,7 @@ pub mod files;
 mod hosted;
 pub mod identity;
 mod machines;
+mod operators;
 pub mod outside;
 mod removal;
 mod replica;
@@ -67,6 +68,7 @@ pub use self::{
     announcement::{Announcement, follow_trust},
     delivery::deliver_record,
     hosted::Hosted,
+    operators::answer_about_operators,
     removal::{RemovalError, Remover},
     server_list::ServerListFollower,
     signer::Signer,
@@ -187,7 +189,10 @@ pub async fn start(
             let watcher = files::FileWatcher::start(params, paths, reporter)?;
             let mesh = Arc::clone(&watcher.mesh);
             if let Some(gossip) = gossip {
-                trust = Some(files::follow_bans(&mesh, gossip.data_dir.clone()).await?);
+                trust = Some(
+                    files::follow_bans(&mesh, gossip.data_dir.clone(), process.state.operators.clone())
+                        .await?,
+                );
             }
             process.tasks.spawn("certificates", watcher.run(drain, requests));
             mesh

@@ -27,7 +27,7 @@ use outrigger_process::{cut_off, state::AbsentMachine};
 use outrigger_rt::clock;
 use outrigger_store::{EmbeddedStore, Store};
 use outrigger_store_core::operator_command::{MembershipError, OperatorCommand};
-use outrigger_types::{Secret, counted};
+use outrigger_types::{Credential, counted};
 
 /// Why a removal is not finished.
 #[derive(Debug, thiserror::Error)]
@@ -61,7 +61,7 @@ pub struct Remover {
     /// Applies the new revocation list here.
     pub renewal: RenewHandle,
     /// The operator token, which signs the order to the members.
-    pub token: Option<Secret>,
+    pub token: Option<Credential>,
 }
 
 impl Remover {

@@ -16,6 +16,7 @@ use outrigger_rt::clock;
 use outrigger_trust::{
     Signed, Trust,
     core::{
+        operators::Refused,
         record::{Record, Removal, RevokedCertificate, Server},
         update::{self, Observed, Unable},
     },
@@ -34,6 +35,12 @@ pub(crate) struct Ban {
     pub(crate) servers: Vec<MachineId>,
     pub(crate) names: Removal,
     pub(crate) is_server: bool,
+}
+
+/// What a command adds to the record.
+enum Addition {
+    Ban(Ban),
+    Operators(Vec<Removal>),
 }
 
 struct Shared {
@@ -110,14 +117,37 @@ impl Signer {
 
     /// Signs a version with `ban`.
     pub(crate) async fn ban(&self, ban: Ban) -> Result<(), String> {
-        self.sign(Some(ban)).await
+        self.sign(Some(Addition::Ban(ban))).await
     }
 
-    async fn sign(&self, ban: Option<Ban>) -> Result<(), String> {
+    /// Signs a version with the entries that `decide` returns, and says whether there were any. No other version is signed
+    /// here in between. The outer error is that of the signature.
+    pub(crate) async fn change_operators(
+        &self,
+        decide: impl FnOnce() -> Result<Vec<Removal>, Refused> + Send + 'static,
+    ) -> Result<Result<bool, Refused>, String> {
         let shared = Arc::clone(&self.0);
         let signing = outrigger_rt::spawn_blocking(move || {
             let mut memory = shared.memory.lock().unwrap_or_else(PoisonError::into_inner);
-            let result = shared.update(&mut memory, ban);
+            let entries = match decide() {
+                Ok(entries) => entries,
+                Err(refused) => return Ok(Err(refused)),
+            };
+            shared.update(&mut memory, Some(Addition::Operators(entries.clone())))?;
+            let held = shared.trust.held();
+            if !entries.iter().all(|entry| held.record().removals.contains(entry)) {
+                return Err("the record of trust has not taken the new version".to_owned());
+            }
+            Ok(Ok(!entries.is_empty()))
+        });
+        signing.await.map_err(|error| error.to_string())?
+    }
+
+    async fn sign(&self, addition: Option<Addition>) -> Result<(), String> {
+        let shared = Arc::clone(&self.0);
+        let signing = outrigger_rt::spawn_blocking(move || {
+            let mut memory = shared.memory.lock().unwrap_or_else(PoisonError::into_inner);
+            let result = shared.update(&mut memory, addition);
             if let Err(problem) = &result
                 && memory.problem.as_ref() != Some(problem)
             {
@@ -131,7 +161,7 @@ impl Signer {
 }
 
 impl Shared {
-    fn update(&self, memory: &mut Memory, ban: Option<Ban>) -> Result<(), String> {
+    fn update(&self, memory: &mut Memory, addition: Option<Addition>) -> Result<(), String> {
         let failed = |error: CaError| error_chain(&error);
         let machine = self.authority.terms().machine.ok_or("it has no machine.key")?;
         let held = self.trust.held();
@@ -140,7 +170,7 @@ impl Shared {
             memory.followed = held.digest;
         }
         let inputs = self.inputs().map_err(failed)?;
-        if ban.is_none() && memory.inputs.as_ref() == Some(&inputs) {
+        if addition.is_none() && memory.inputs.as_ref() == Some(&inputs) {
             return Ok(());
         }
         let decisions = match memory.decisions.take() {
@@ -167,8 +197,10 @@ impl Shared {
         let held = self.trust.held();
         let now = clock::wall().into();
         let mut next = update::next(held.record(), &observed, now).map_err(describe)?;
-        if let Some(ban) = ban {
-            ban.add_to(&mut next);
+        match addition {
+            Some(Addition::Ban(ban)) => ban.add_to(&mut next),
+            Some(Addition::Operators(entries)) => next.removals.extend(entries),
+            None => {}
         }
         if next.servers.get(&machine) != held.record().servers.get(&machine) {
             memory.next_repetition = clock::now().after(REPETITION_PAUSE);

@@ -26,7 +26,7 @@ use outrigger_process::{
     state::{Process, ProcessState},
 };
 use outrigger_rt::clock;
-use outrigger_types::{Live, Secret};
+use outrigger_types::{Credential, Live};
 
 /// Starts the tasks that check the conditions and answer other members, and registers the handlers of a running sidecar.
 pub fn start(handlers: &mut Handlers, parts: Parts, reload: ReloadHandle, process: &mut Process) {
@@ -53,7 +53,7 @@ pub fn register_waiting(handlers: &mut Handlers, state: Arc<ProcessState>, reaso
 
 async fn evaluate_request(
     sidecar: Arc<Sidecar>,
-    (body, token): (Bytes, Option<Secret>),
+    (body, token): (Bytes, Option<Credential>),
 ) -> Result<DryRunReport, Problem> {
     let trial = parse_dry_run(&body)?;
     let Parts { state, membership, store, .. } = &*sidecar.parts;

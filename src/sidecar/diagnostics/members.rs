@@ -17,7 +17,7 @@ use outrigger_process::{
     state::Process,
 };
 use outrigger_rt::{Phase, clock};
-use outrigger_types::{Mono, Secret};
+use outrigger_types::{Credential, Mono};
 
 /// A question between members. It and its answer are JSON that other releases read: add fields only with defaults.
 pub(crate) trait Question: Serialize + DeserializeOwned + Send + Sync + 'static {
@@ -34,7 +34,7 @@ pub(crate) trait Question: Serialize + DeserializeOwned + Send + Sync + 'static 
 
 /// Who asks.
 pub(crate) enum Role {
-    /// The bearer of the operator token, at this sidecar's admin API.
+    /// An operator, at this sidecar's admin API.
     LocalOperator,
     /// Another client of that API.
     Local,
@@ -74,7 +74,7 @@ impl Sidecar {
     }
 
     /// The nodes without those of other namespaces. They would refuse a pod, which is no problem of theirs.
-    pub(crate) fn audience(&self, token: Option<&Secret>) -> Vec<Node> {
+    pub(crate) fn audience(&self, token: Option<&Credential>) -> Vec<Node> {
         let (mut nodes, own) = (self.nodes(), self.service());
         nodes.retain(|node| {
             token.is_some() || node.member.is_none() || self.parts.state.tenants.may_ask(&own, &node.service)
@@ -87,7 +87,7 @@ impl Sidecar {
         &self,
         nodes: Vec<Node>,
         question: &Q,
-        token: Option<&Secret>,
+        token: Option<&Credential>,
         deadline: Mono,
     ) -> Answers<Q::Answer> {
         let (own, others): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|node| node.member.is_none());

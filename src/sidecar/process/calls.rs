@@ -15,7 +15,7 @@ use outrigger_membership::{
     Facts, Handle, MAX_QUERY, Member, MemberState, MembershipView, QueryError, UNKNOWN_TOPIC,
 };
 use outrigger_store::{Backend, Store};
-use outrigger_types::{FEATURES, Secret};
+use outrigger_types::{Credential, FEATURES};
 
 /// How long a member has for an answer that is little work. It includes the five round trips of a new connection, also
 /// between continents.
@@ -30,7 +30,7 @@ pub struct MemberCalls {
     store: Option<Store>,
     /// Set if this sidecar uses etcd.
     etcd: Option<Arc<str>>,
-    token: Option<Secret>,
+    token: Option<Credential>,
     large: Arc<Semaphore>,
 }
 
@@ -71,7 +71,7 @@ impl MemberCalls {
     }
 
     /// Signs the questions with the operator's `token`, if there is one.
-    pub fn with_token(self, token: Option<Secret>) -> Self {
+    pub fn with_token(self, token: Option<Credential>) -> Self {
         let Some(token) = token else { return self };
         Self { token: Some(token), ..self }
     }

@@ -1,4 +1,4 @@
-//! Questions to members and their answers, in JSON. An operator's token signs a question, and is never sent.
+//! Questions to members and their answers, in JSON. An operator signs a question, or the request that leads to it.
 //! `membership` has the connections.
 
 use std::{sync::Arc, time::Duration};
@@ -10,16 +10,21 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{state::ProcessState, tenants::NOT_FOR_PODS};
 use outrigger_api::mesh::Unanswered;
+use outrigger_identity::operators::Signatory;
 use outrigger_membership::{Handle, Member, MembershipView, Query, QueryError};
 use outrigger_rpc::{OperatorSignature, Refusal, sign_call};
 use outrigger_rt::clock;
-use outrigger_types::{Mono, Secret};
+use outrigger_types::{Credential, Mono, operator::SignedRequest};
 
 /// How long members have for an answer. It leaves time to respond within two seconds.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The reason for which a member refuses a question that it cannot read.
 pub(crate) const UNKNOWN_QUESTION: &str = "it does not know this question";
+/// The topic with which a member hands an operator's request to a server. Pods may do so too: the server checks the request.
+pub const RELAY_METHOD: &str = "operators/relay";
+/// How long a sidecar may go on asking for one signed request. Following a request takes several rounds.
+const QUESTION_TIME: Duration = Duration::from_secs(5);
 /// The longest time that a member is believed to wait for an answer.
 const MAX_WAIT: Duration = Duration::from_secs(60);
 
@@ -28,8 +33,10 @@ const MAX_WAIT: Duration = Duration::from_secs(60);
 pub struct Asker {
     /// Its service.
     pub service: Arc<str>,
-    /// Whether the question is signed with the operator token that this sidecar knows.
+    /// Whether an operator of either role has signed the question, or a request that leads to questions about its topic.
     pub is_operator: bool,
+    /// That request.
+    pub request: Option<Arc<SignedRequest>>,
 }
 
 /// A question of a member that may ask it.
@@ -80,7 +87,7 @@ pub async fn ask_members<A: DeserializeOwned>(
     members: Vec<Arc<Member>>,
     topic: &'static str,
     question: &(impl Serialize + Sync),
-    token: Option<&Secret>,
+    token: Option<&Credential>,
     deadline: Mono,
 ) -> Vec<(Arc<Member>, Result<A, QueryError>)> {
     let question = Bytes::from(serde_json::to_vec(question).unwrap_or_default());
@@ -101,7 +108,7 @@ pub async fn ask_members<A: DeserializeOwned>(
 pub(crate) fn envelope(
     member: &Member,
     (topic, question): (&str, &Bytes),
-    token: Option<&Secret>,
+    token: Option<&Credential>,
     limit: Duration,
 ) -> Vec<u8> {
     let signature = token.and_then(|token| sign_call(token, member.id.0, topic, question, clock::wall_ms()));
@@ -178,13 +185,21 @@ fn admit(query: &mut Query, topic: &str, mesh: &Handle, state: &ProcessState) ->
     let Envelope { question, signature, wait_ms } =
         serde_json::from_slice(&std::mem::take(&mut query.body)).map_err(|_| UNKNOWN_QUESTION)?;
     let body = Bytes::from(question);
-    let is_operator =
-        signature.and_then(|signature| is_signed(&signature, (topic, &body), mesh, state)) == Some(true);
-    if !is_operator && !state.tenants.may_ask(&query.service, &state.running().bundle.directory.local.name) {
+    let signatory = signature.and_then(|signature| signatory(&signature, (topic, &body), mesh, state));
+    let signatory = signatory.filter(|signatory| {
+        signatory.request.as_ref().is_none_or(|request| {
+            leads_to(request, topic) && state.operators.admits(request, Some(&query.service), QUESTION_TIME)
+        })
+    });
+    let (is_operator, request) = (signatory.is_some(), signatory.and_then(|one| one.request).map(Arc::from));
+    if !is_operator
+        && topic != RELAY_METHOD
+        && !state.tenants.may_ask(&query.service, &state.running().bundle.directory.local.name)
+    {
         return Err(NOT_FOR_PODS.to_owned());
     }
     let deadline = clock::now().after(wait_ms.map_or(ANSWER_TIMEOUT, Duration::from_millis).min(MAX_WAIT));
-    let asker = Asker { service: Arc::clone(&query.service), is_operator };
+    let asker = Asker { service: Arc::clone(&query.service), is_operator, request };
     Ok(Question { body, asker, member: query.from.0, deadline })
 }
 
@@ -197,13 +212,27 @@ pub fn unanswered(member: &Member, reason: &impl ToString) -> Unanswered {
     Unanswered { node, service, reason: reason.to_string() }
 }
 
-fn is_signed(
+/// Whether the path of `request` makes a sidecar ask about `topic`.
+fn leads_to(request: &SignedRequest, topic: &str) -> bool {
+    let paths: &[&str] = match topic {
+        "observe/status" => &["/v1/mesh/status"],
+        "observe/traffic" => &["/v1/mesh/traffic"],
+        "observe/requests" => &["/v1/mesh/tap", "/v1/mesh/requests"],
+        "explain/access" => &["/v1/mesh/access"],
+        "explain/inbound" | "explain/outbound" => &["/v1/explain"],
+        "rules/try" => return request.path() == "/v1/intentions",
+        _ => return false,
+    };
+    request.is_login() || paths.iter().any(|path| request.path().starts_with(path))
+}
+
+fn signatory(
     signature: &str,
     (topic, body): (&str, &Bytes),
     mesh: &Handle,
     state: &ProcessState,
-) -> Option<bool> {
+) -> Option<Signatory> {
     let value = HeaderValue::from_str(signature).ok()?;
     let signature = OperatorSignature::parse(&value, mesh.view().own?.0, topic, body)?;
-    Some(signature.is_signed_by(&state.running().bundle.admin.access.operator?, clock::wall_ms()))
+    signature.signatory(&state.operators)
 }

@@ -13,6 +13,7 @@ use tokio::sync::{Notify, watch};
 use super::{changes::Change, records::SharedView, tenants::Tenants};
 use outrigger_api::sidecar::ScrapeTarget;
 use outrigger_config::Config;
+use outrigger_identity::operators::Operators;
 use outrigger_identity::{Validity, ca::Deadline};
 use outrigger_journal::Journal;
 use outrigger_rt::{Drain, DrainWatch, Phase, Spawner, Tasks, clock};
@@ -76,6 +77,8 @@ pub struct ProcessState {
     pub journal: Arc<Journal>,
     /// Which members are pods.
     pub tenants: Tenants,
+    /// Who may change the mesh, or read all of it.
+    pub operators: Operators,
     running: Mutex<Running>,
     /// Revision of the applied shared configuration.
     served: watch::Sender<Revision>,
@@ -222,6 +225,7 @@ impl ProcessState {
         let wall = clock::wall();
         let waits = bundle.store.as_ref().is_some_and(|store| store.wait_for_rules);
         let (revision, tenants) = (shared.revision, Tenants::new(&bundle));
+        let operators = Operators::new(bundle.admin.access.operator);
         let recent = Arc::<RecentRequests>::default();
         recent.missing.set_expected(destinations(&shared));
         let running = Running {
@@ -263,6 +267,7 @@ impl ProcessState {
             recent,
             journal: Arc::default(),
             tenants,
+            operators,
             running: Mutex::new(running),
             served: watch::Sender::new(revision),
         }

@@ -23,7 +23,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ("Set up", &["demo", "init", "invite", "join", "run", "check", "inject", "iptables"]),
     ("Observe", &["status", "top", "tap", "explain", "members"]),
     ("Change", &["apply", "routes", "canary", "rollout", "policies", "ratelimits", "state", "drain"]),
-    ("Secure", &["intentions", "cert", "ca", "token", "keyring"]),
+    ("Secure", &["intentions", "operators", "token", "cert", "ca", "keyring"]),
     ("Advanced", &["kv", "raft", "idempotency", "schema", "completions", "man", "help"]),
 ];
 

@@ -19,6 +19,7 @@ mod keyring;
 mod kv;
 mod members;
 mod observe;
+mod operators;
 mod raft;
 pub mod recovery;
 mod run;
@@ -118,7 +119,10 @@ enum Verb {
     /// Show certificates, or renew the certificate of a sidecar
     #[command(subcommand)]
     Cert(cert::CertCommand),
-    /// Create the operator token, and show its public key
+    /// List, add and end the operators; log in to the dashboard
+    #[command(subcommand)]
+    Operators(operators::OperatorsCommand),
+    /// Create an operator's token, and show its public key
     #[command(subcommand)]
     Token(token::TokenCommand),
     /// Print the script that completes commands in a shell
@@ -194,6 +198,7 @@ fn run_verb(verb: Verb) -> Result<(), Failure> {
         Verb::Inject(args) => outrigger_inject::inject(&args),
         Verb::Ca(args) => ca::ca(&args),
         Verb::Cert(args) => cert::cert(&args),
+        Verb::Operators(args) => operators::operators(&args),
         Verb::Token(args) => token::token(&args),
         Verb::Completions(args) => describe::completions(&args, &Cli::command()),
         Verb::Man(args) => describe::man(&args, Cli::command()),

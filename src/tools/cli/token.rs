@@ -18,24 +18,27 @@ use outrigger_identity::{self as identity};
 use outrigger_rt::files::{Existing, write_secret};
 use outrigger_types::OperatorKey;
 
-/// Create the operator token, and show its public key
+/// Create an operator's token, and show its public key
 #[derive(clap::Subcommand, Debug)]
 #[command(
-    after_help = "Only the sidecars of a service, and the holder of the operator token, may write the rules about who\n\
-                  may call that service. Once a token is configured, it is also required to change shared routes, the\n\
-                  policies and limits of other services, the keyring, and the servers of the store. Sidecars have the\n\
-                  public key of the token in their configuration; it is not secret. The other commands find the token\n\
-                  file by default, and send the token to a sidecar on the same machine if it asks for one; to other\n\
-                  machines only with --token-file. Sidecars never forward the token.\n\n\
+    after_help = "The token stays with you. Its public key is not secret: `outrigger operators add` makes it that of an
+\
+                  operator. In a mesh that you configure by hand, the first key goes into `admin.operator_token` of all
+\
+                  sidecars. The other commands find the token file by default, and sign their requests with it if a
+\
+                  sidecar on the same machine asks for that; for other machines only with --token-file.
+
+\
                   Exit codes: 0 success, 1 cannot read or write the file, 7 the file already exists.\n\n\
                   Examples:\n  \
                   outrigger token new\n  \
                   outrigger token show"
 )]
 pub(super) enum TokenCommand {
-    /// Create an operator token and print the configuration line for all sidecars
+    /// Create a token, and print its public key
     New(FileArgs),
-    /// Print the configuration line of the existing operator token
+    /// Print the public key of the existing token
     Show(FileArgs),
 }
 
@@ -57,7 +60,7 @@ pub(super) fn token(command: &TokenCommand) -> Result<(), Failure> {
     let token = match command {
         TokenCommand::New(_) => create_token(&file).map_err(|error| match error.kind() {
             ErrorKind::AlreadyExists => {
-                let hint = "`outrigger token show` prints its configuration line";
+                let hint = "`outrigger token show` prints its public key";
                 Failure::new(exit::CONFLICT, format!("{name} already exists; {hint}"))
             }
             _ => Failure::failed(format!("{name}: {error}")),
@@ -67,7 +70,8 @@ pub(super) fn token(command: &TokenCommand) -> Result<(), Failure> {
     let key = OperatorKey::from_token(&token)
         .ok_or_else(|| Failure::failed(format!("{name}: not a token created by `outrigger token new`")))?;
     note(format!(
-        "the token is in {name}; set `admin.operator_token` to this in the configuration of all sidecars:"
+        "the token is in {name}. An admin makes you an operator with\n  outrigger operators add NAME {key}\n\
+         For the first operator of a mesh that you configure by hand, put this into the files of all sidecars:"
     ));
     print_text(&format!("admin: {{ operator_token: \"{key}\" }}\n"));
     Ok(())

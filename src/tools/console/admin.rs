@@ -1,5 +1,6 @@
 //! Client of the admin API of a running sidecar: address, token, requests, and errors with hints.
 
+mod credential;
 mod exchange;
 mod recipient;
 
@@ -17,7 +18,10 @@ use http::Response;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use self::exchange::{AdminRequest, Token, exchange};
+use self::{
+    credential::{Authorizer, Token},
+    exchange::{AdminRequest, exchange},
+};
 use super::{
     exit,
     failure::Failure,
@@ -48,9 +52,12 @@ pub struct AdminArgs {
     /// exists, else http://127.0.0.1:15000
     #[arg(short, long, value_name = "URL", env = "OUTRIGGER_ADMIN")]
     admin: Option<AdminAddress>,
-    /// File with the token of the admin API (`admin.token`), or with the operator token
+    /// File with an operator's token, which signs the request, or with the token of the admin API (`admin.token`)
     #[arg(long, value_name = "FILE", env = "OUTRIGGER_TOKEN_FILE")]
     token_file: Option<PathBuf>,
+    /// Send the token itself, as sidecars of release 0.5 need it. The sidecar can then act as the operator
+    #[arg(long, env = "OUTRIGGER_SEND_TOKEN", value_parser = clap::builder::FalseyValueParser::new())]
+    send_token: bool,
     /// Timeout for the response
     #[arg(long, default_value = "5s", value_parser = humantime::parse_duration)]
     timeout: Duration,
@@ -80,6 +87,11 @@ pub enum AdminAddress {
 }
 
 impl AdminAddress {
+    /// The `Host` of requests.
+    fn host(&self) -> &str {
+        if let Self::Http(authority) = self { authority } else { "localhost" }
+    }
+
     /// Returns whether the address is on this machine.
     fn is_local(&self) -> bool {
         let Self::Http(authority) = self else { return true };
@@ -141,6 +153,9 @@ pub enum AdminError {
     /// The request needs a token, and was not sent.
     #[error("the token was not sent to {0}: {1}")]
     TokenWithheld(String, String),
+    /// The request needs a token, and the sidecar takes no signature.
+    #[error("the token was not sent to {0}: the sidecar takes no signed requests, and may be of release 0.5")]
+    Unsigned(String),
     /// The response is not from a sidecar.
     #[error("no sidecar at {0}: {1}")]
     NoSidecar(String, String),
@@ -165,9 +180,10 @@ impl AdminError {
         match self {
             Self::Token(..) => exit::FAILED,
             Self::Unreachable(..) | Self::NoSidecar(..) => exit::UNREACHABLE,
-            Self::PermissionDenied(_) | Self::TokenWithheld(..) | Self::Rejected(401 | 403, _) => {
-                exit::DENIED
-            }
+            Self::PermissionDenied(_)
+            | Self::TokenWithheld(..)
+            | Self::Unsigned(_)
+            | Self::Rejected(401 | 403, _) => exit::DENIED,
             Self::Invalid(_) => exit::INVALID,
             Self::Rejected(404, _) => exit::NOT_FOUND,
             Self::Rejected(409, _) => exit::CONFLICT,
@@ -188,6 +204,12 @@ impl AdminError {
             Self::PermissionDenied(_) => {
                 Some("only the user of the sidecar can use the socket: run this command as that user")
             }
+            Self::Unsigned(_) => Some(
+                "upgrade it, or add --send-token (OUTRIGGER_SEND_TOKEN=1) if you trust it to keep the token",
+            ),
+            Self::Rejected(401, detail) if detail.starts_with("the operator") => Some(
+                "use the token of another operator; on a server, root can add one with `outrigger operators add`",
+            ),
             Self::Rejected(401, _) => Some(
                 "pass a file with the admin token (`admin.token`) or the operator token in --token-file or OUTRIGGER_TOKEN_FILE",
             ),
@@ -237,6 +259,22 @@ impl AdminArgs {
         Self { token_file: Some(file), is_token_default: true, ..self.clone() }
     }
 
+    /// Returns the token that was given or chosen, if any.
+    ///
+    /// # Errors
+    /// [`AdminError::Token`].
+    pub fn token(&self) -> Result<Option<String>, AdminError> {
+        self.token_file.as_deref().filter(|file| !file.as_os_str().is_empty()).map(read_token).transpose()
+    }
+
+    /// Returns the URL under which a browser finds the sidecar; for a Unix socket, that of the usual tunnel.
+    pub fn browser_address(&self) -> String {
+        match self.admin.clone().unwrap_or_else(default_address) {
+            address @ AdminAddress::Http(_) => address.to_string(),
+            AdminAddress::Unix(_) => format!("http://127.0.0.1:{DEFAULT_PORT}"),
+        }
+    }
+
     /// Returns whether the sidecar is on this machine.
     pub fn is_local(&self) -> bool {
         self.admin.as_ref().is_none_or(AdminAddress::is_local)
@@ -279,7 +317,7 @@ impl AdminArgs {
         body: impl fmt::Display,
         idempotency_key: Option<&str>,
     ) -> Result<T, AdminError> {
-        let request = AdminRequest { method, path, body: body.to_string(), idempotency_key };
+        let request = AdminRequest { method, path, body: body.to_string(), idempotency_key, next: None };
         let (addr, response) = self.round_trip(&request, MAX_RESPONSE)?;
         parse_document(&response, &addr).map_err(|error| self.with_cause(error, path))
     }
@@ -293,7 +331,7 @@ impl AdminArgs {
         path: &str,
         body: impl fmt::Display,
     ) -> Result<T, (AdminError, Box<ProblemDocument>)> {
-        let request = AdminRequest { method: "POST", path, body: body.to_string(), idempotency_key: None };
+        let request = AdminRequest::new("POST", path, body.to_string());
         let (addr, response) =
             self.round_trip(&request, MAX_RESPONSE).map_err(|error| (error, Box::default()))?;
         let problem = || serde_json::from_slice(response.body()).ok();
@@ -306,7 +344,7 @@ impl AdminArgs {
     /// # Errors
     /// See [`AdminError`].
     pub fn fetch(&self, path: &str, max_bytes: u64) -> Result<Download, AdminError> {
-        let request = AdminRequest { method: "GET", path, body: String::new(), idempotency_key: None };
+        let request = AdminRequest::new("GET", path, String::new());
         let (addr, response) = self.round_trip(&request, max_bytes)?;
         if response.status() == 200 {
             let (head, file) = response.into_parts();
@@ -342,58 +380,90 @@ impl AdminArgs {
         max_bytes: u64,
     ) -> Result<(AdminAddress, Response<Bytes>), AdminError> {
         let addr = self.admin.clone().unwrap_or_else(default_address);
-        let explicit = self.token_file.as_deref().filter(|file| !file.as_os_str().is_empty());
         let deadline = clock::now().after(self.timeout);
-        let send = |token: Option<&Token>| exchange(&addr, request, token, deadline, max_bytes);
-        let read = |file: &Path, is_named| {
-            read_token(file).map(|text| Token { text, file: file.to_owned(), is_named })
+        let mut authorizer =
+            Authorizer { addr: &addr, request, deadline, sends_token: self.send_token, first: None };
+        let mut send = |token: Option<&Token>| {
+            let authorization = token.map(|token| authorizer.authorize(token)).transpose()?;
+            exchange(&addr, request, authorization.as_ref(), deadline, max_bytes)
         };
-        if let Some(file) = explicit {
-            let response = send(Some(&read(file, !self.is_token_default)?))?;
-            return Ok((addr, response));
-        }
-        // Default tokens are only sent to this machine, and only if the sidecar asks for one.
-        let mut defaults = default_token_files().filter(|_| addr.is_local()).peekable();
-        let mut token = None;
-        if let Some(Ok(first)) = defaults.peek().map(|file| read(file, false))
-            && wants_token(&addr, request.method, deadline)?
-        {
-            token = defaults.next().map(|_| first);
-        }
-        let mut withheld = None;
-        let mut result = match send(token.as_ref()) {
-            // It may not need the token.
-            Err(error @ AdminError::TokenWithheld(..)) => {
-                withheld = Some(error);
-                send(None)
+        let chosen = self.token_file.clone().filter(|file| !file.as_os_str().is_empty());
+        let response = match chosen {
+            Some(file) if !self.is_token_default => {
+                let token = Token { text: read_token(&file)?, file, is_named: true };
+                match send(Some(&token)) {
+                    // It may not need the token.
+                    Err(error @ AdminError::Unsigned(_)) => without_token(error, send(None)),
+                    result => result,
+                }
             }
-            result => result,
+            _ => {
+                // Default tokens are only for this machine, and only if the sidecar asks for one.
+                let others =
+                    default_token_files().filter(|file| addr.is_local() && Some(file) != chosen.as_ref());
+                let files: Vec<PathBuf> = chosen.iter().cloned().chain(others).collect();
+                let is_readable = files.first().is_some_and(|file| read_token(file).is_ok());
+                let is_wanted =
+                    chosen.is_some() || (is_readable && wants_token(&addr, request.method, deadline)?);
+                try_default_tokens(files, is_wanted, send)
+            }
         };
-        let is_denied = |result: &Result<Response<Bytes>, AdminError>| {
-            result.as_ref().is_ok_and(|response| matches!(response.status().as_u16(), 401 | 403))
-        };
-        if let Some(error) = withheld.filter(|_| is_denied(&result)) {
-            return Err(error);
-        }
-        for file in defaults {
-            if !is_denied(&result) {
-                break;
-            }
-            match read(&file, false) {
-                Ok(token) => result = send(Some(&token)),
-                // The command still fails with the original 401 or 403.
-                Err(error) => note(format!("warning: {error}")),
-            }
-        }
-        Ok((addr, result?))
+        Ok((addr.clone(), response?))
     }
+}
+
+type Sent = Result<Response<Bytes>, AdminError>;
+
+/// Sends a request with one token after the other until it is not denied. Unless one `is_wanted`, it first goes without.
+fn try_default_tokens(
+    files: Vec<PathBuf>,
+    is_wanted: bool,
+    mut send: impl FnMut(Option<&Token>) -> Sent,
+) -> Sent {
+    let mut anonymous = if is_wanted { None } else { Some(send(None)?) };
+    if let Some(response) = anonymous.take_if(|response| !is_denied(response)) {
+        return Ok(response);
+    }
+    let mut denial = None;
+    for file in files {
+        match read_token(&file).and_then(|text| send(Some(&Token { text, file, is_named: false }))) {
+            Ok(response) if is_denied(&response) => denial = Some(response),
+            // The command still fails with the 401 or 403.
+            Err(error @ AdminError::Token(..)) => note(format!("warning: {error}")),
+            // It may not need the token.
+            Err(error @ (AdminError::TokenWithheld(..) | AdminError::Unsigned(_))) => {
+                return without_token(error, anonymous.map_or_else(|| send(None), Ok));
+            }
+            result => return result,
+        }
+    }
+    // The token of a reader, or an ended one that is still on this machine, must not take away the rights of its user.
+    let is_about_operator = |response: &Response<Bytes>| {
+        let challenge = response.headers().get(http::header::WWW_AUTHENTICATE);
+        challenge.is_some_and(|value| value.as_bytes().ends_with(b"error_description=\"operator\""))
+    };
+    match (denial, anonymous) {
+        (Some(denial), None) if is_about_operator(&denial) => {
+            Ok(Some(send(None)?).filter(|response| !is_denied(response)).unwrap_or(denial))
+        }
+        (Some(response), _) | (None, Some(response)) => Ok(response),
+        (None, None) => send(None),
+    }
+}
+
+/// The result of a request without its token, or why that was not sent if it was needed.
+fn without_token(why: AdminError, sent: Sent) -> Sent {
+    if sent.as_ref().is_ok_and(is_denied) { Err(why) } else { sent }
+}
+
+fn is_denied(response: &Response<Bytes>) -> bool {
+    matches!(response.status().as_u16(), 401 | 403)
 }
 
 /// Whether the sidecar announces that a request with `method` may need a token. Trying without one would leave a
 /// rejection in its log, and in that of the store's leader.
 fn wants_token(addr: &AdminAddress, method: &str, deadline: Mono) -> Result<bool, AdminError> {
-    let probe = AdminRequest { method: "GET", path: "/livez", body: String::new(), idempotency_key: None };
-    let response = exchange(addr, &probe, None, deadline, MAX_RESPONSE)?;
+    let response = exchange(addr, &AdminRequest::probe(None), None, deadline, MAX_RESPONSE)?;
     let challenge =
         response.headers().get(http::header::WWW_AUTHENTICATE).and_then(|value| value.to_str().ok());
     Ok(match challenge.and_then(|text| text.strip_prefix("Bearer realm=\"outrigger\", scope=")) {

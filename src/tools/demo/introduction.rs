@@ -27,7 +27,7 @@ pub(super) fn write(fleet: &Fleet<'_>, out: &mut dyn Write) -> Result<(), DemoEr
         "dashboard  http://{admin}/ui\n\
          token      {token}\n\
          mesh       http://{outbound} → edge → web → cart ({carts}) → pay ({SPARE}), mutual TLS; Ctrl-C ends it\n\
-         try        . {script}; outrigger status --all\n           \
+         try        . {script}; outrigger status --all; outrigger operators login\n           \
                     outrigger top, outrigger tap, outrigger explain --from cart GET http://pay/charges\n"
     )?;
     Ok(out.flush()?)

@@ -10,6 +10,7 @@ mod instance;
 mod invite;
 mod join;
 mod machine;
+mod on_server;
 mod platform;
 mod recovery_key;
 mod replication;
@@ -25,6 +26,7 @@ pub use self::{
     init::{InitArgs, init},
     invite::{InviteArgs, invite},
     join::{JoinArgs, join},
+    on_server::{operator_at_hand, sign_as_root},
     replication::{catch_up, confirm_replication, in_step_with_store, revoke_token},
     variables::configuration_file,
 };

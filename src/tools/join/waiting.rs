@@ -81,6 +81,7 @@ impl<'a> Waiting<'a> {
             scope: Scope::Full,
             // Nothing can be changed, and `/readyz` gives such a reason without a token, too.
             access: Access::default(),
+            operators: outrigger_identity::operators::Operators::default(),
             probes: Arc::default(),
             metrics: AdminMetrics::resolve(&Registry::new(MAX_SERIES, 1)),
         };

@@ -19,6 +19,7 @@ mod member_removal;
 mod mesh_rate_limits;
 mod namespaces;
 mod old_pins;
+mod operators;
 mod queries;
 mod quorum;
 mod route_by_name;

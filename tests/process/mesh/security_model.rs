@@ -6,6 +6,7 @@ mod keys;
 mod parties;
 mod ports;
 mod surface;
+mod witness;
 
 use std::collections::BTreeSet;
 
@@ -30,6 +31,12 @@ struct Row {
     table: Table,
     request: &'static str,
     cells: Vec<&'static str>,
+}
+
+impl Row {
+    fn cell(&self, party: Party) -> &'static str {
+        self.cells[if party == Party::OperatorInPod { Party::Operator } else { party } as usize]
+    }
 }
 
 fn rows() -> Vec<Row> {
@@ -86,31 +93,40 @@ fn the_page_has_a_row_for_each_route_call_request_and_kind_of_key() {
     assert_listed(Table::Authority, &surface::authority_routes());
 }
 
+/// What the table would say about the party, by its attempts.
+async fn cell(mesh: &Mesh, party: Party, Row { table, request, .. }: &Row) -> &'static str {
+    let mut is_allowed = [false; 2];
+    for (result, subject) in is_allowed.iter_mut().zip([party.service(), parties::VICTIM]) {
+        *result = match table {
+            Table::Admin => admin::is_allowed(mesh, party, request, subject).await,
+            Table::ReadKeys => keys::can_read(mesh, party, request, subject).await,
+            Table::WriteKeys => keys::can_write(mesh, party, request, subject).await,
+            Table::Calls => ports::can_call(mesh, party, request, subject).await,
+            Table::Gossip => ports::can_gossip(mesh, party, request, subject).await,
+            Table::Questions => ports::can_ask(mesh, party, request, subject).await,
+            Table::Authority => ports::is_served_by_authority(mesh, party, request, subject).await,
+        };
+    }
+    match is_allowed {
+        [true, true] => "yes",
+        [true, false] => "own",
+        [false, false] => "no",
+        [false, true] => "only for others",
+    }
+}
+
 #[tokio::test]
 async fn each_party_can_do_what_the_page_says_and_no_more() {
     let mesh = Mesh::start().await;
     let mut differences = Vec::new();
-    for Row { table, request, cells } in rows() {
-        for (party, expected) in Party::ALL.into_iter().zip(cells).filter(|(party, _)| mesh.can_play(*party))
-        {
-            let mut is_allowed = [false; 2];
-            for (result, subject) in is_allowed.iter_mut().zip([party.service(), parties::VICTIM]) {
-                *result = match table {
-                    Table::Admin => admin::is_allowed(&mesh, party, request, subject).await,
-                    Table::ReadKeys => keys::can_read(&mesh, party, request, subject).await,
-                    Table::WriteKeys => keys::can_write(&mesh, party, request, subject).await,
-                    Table::Calls => ports::can_call(&mesh, party, request, subject).await,
-                    Table::Gossip => ports::can_gossip(&mesh, party, request, subject).await,
-                    Table::Questions => ports::can_ask(&mesh, party, request, subject).await,
-                    Table::Authority => ports::is_served_by_authority(&mesh, party, request, subject).await,
-                };
-            }
-            let found = match is_allowed {
-                [true, true] => "yes",
-                [true, false] => "own",
-                [false, false] => "no",
-                [false, true] => "only for others",
-            };
+    for row @ Row { table, request, .. } in &rows() {
+        // Only a server has a snapshot, and no credential goes with the read of a keyspace.
+        let has_commands = matches!(table, Table::Admin | Table::ReadKeys | Table::WriteKeys)
+            && ![(Table::Admin, "GET /v1/raft/snapshot"), (Table::ReadKeys, "KEYSPACE/")]
+                .contains(&(*table, request));
+        let parties = Party::ALL.into_iter().chain(has_commands.then_some(Party::OperatorInPod));
+        for party in parties.filter(|party| mesh.can_play(*party)) {
+            let (found, expected) = (cell(&mesh, party, row).await, row.cell(party));
             if found != expected {
                 differences.push(format!(
                     "{table:?} `{request}`, {}: the page says {expected}, but it is {found}",

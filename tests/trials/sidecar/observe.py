@@ -97,7 +97,7 @@ def a_member_checks_the_token_itself(shop: Shop) -> None:
         return stranger.cli("tap", "--recent", "--node", "pay-1", "--token-file", token)
     wait_for(lambda: recent(shop.token_file).stdout, "the operator sees requests through any member", SECONDS)
     refused = recent(other)
-    check(not refused.stdout and "not its operator token" in refused.stderr, "a member without the token does not", refused)
+    check(not refused.stdout and "does not accept this operator" in refused.stderr, "a member without the token does not", refused)
 
 
 def bad_parameters_are_rejected(shop: Shop) -> None:

@@ -30,6 +30,8 @@ fn sidecar() -> Vec<Operation> {
         post("/v1/keyring", "Change the gossip keys of all members")
             .takes::<KeyringChange>()
             .returns::<KeyringReport>(),
+        get("/v1/operators", "List the operators").returns::<OperatorList>(),
+        post("/v1/operators", "Add or end an operator").takes::<OperatorChange>().returns::<OperatorReport>(),
         post("/v1/reload", "Reload the configuration").parameters(&[DRY_RUN]).returns::<ReloadReport>(),
         post("/v1/drain", "Ask callers to use other instances, and wait until they do")
             .returns::<DrainReport>(),

@@ -9,6 +9,7 @@ mod health;
 mod index;
 mod keyring;
 mod members;
+mod operators;
 mod problem;
 mod services;
 mod status;
@@ -25,6 +26,7 @@ pub use self::{
     members::{
         MemberCounts, MemberList, MeshMember, RemovalReport, RemovalRequest, ScrapeTarget, ScrapeTargets,
     },
+    operators::{NewOperator, OperatorChange, OperatorFailure, OperatorItem, OperatorList, OperatorReport},
     problem::ProblemDocument,
     services::{
         EndpointCounts, EndpointGroup, RequestCounts, Service, ServiceCalls, ServiceEndpoint, ServiceList,

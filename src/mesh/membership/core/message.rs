@@ -11,7 +11,7 @@ use super::{
     removal::{Removal, RemovalStep},
     view::MemberId,
 };
-use outrigger_types::{OperatorKey, Secret, sign};
+use outrigger_types::Credential;
 
 /// A member's description of itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,25 +115,21 @@ pub struct SignedKeyChange {
 }
 
 impl SignedKeyChange {
-    /// Signs `change` for the member `to`; `None` if `token` is no operator's token.
-    pub fn new(change: KeyChange, to: MemberId, token: &Secret, now_ms: u64) -> Option<Self> {
-        let signature = sign(token.expose(), &Self::signed_bytes(&change, to, now_ms))?;
+    /// Signs `change` for the member `to`; `None` if `credential` is not that of an operator.
+    pub fn new(change: KeyChange, to: MemberId, credential: &Credential, now_ms: u64) -> Option<Self> {
+        let signature = credential.endorse(&Self::signed_bytes(&change, to, now_ms))?;
         Some(Self { change, at_ms: now_ms, signature })
     }
 
-    /// Whether the operator with this key has recently signed it for the member `own`.
-    pub fn is_signed_by(&self, operator: &OperatorKey, own: MemberId, now_ms: u64) -> bool {
-        now_ms.abs_diff(self.at_ms) <= MAX_CLOCK_SKEW_MS
-            && operator.verify(&Self::signed_bytes(&self.change, own, self.at_ms), &self.signature)
+    /// The signature, what it must have signed at the member `own`, and when.
+    pub fn signed_for(&self, own: MemberId) -> (&[u8], Vec<u8>, u64) {
+        (&self.signature, Self::signed_bytes(&self.change, own, self.at_ms), self.at_ms)
     }
 
     fn signed_bytes(change: &KeyChange, to: MemberId, at_ms: u64) -> Vec<u8> {
         encode(&("outrigger keyring", change, to, at_ms))
     }
 }
-
-/// As for all other signatures of the operator.
-const MAX_CLOCK_SKEW_MS: u64 = 5 * 60 * 1000;
 
 /// Occasion of a notice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,7 +2,7 @@
 //! members before it is used, and an old one must be unused before it is removed. Each member checks for itself that the
 //! operator has ordered the change.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::oneshot;
@@ -22,9 +22,10 @@ use crate::{
         removal::RemovalStep,
     },
 };
-use outrigger_identity::TlsRefusal;
+use outrigger_identity::{CertificateInfo, TlsRefusal, operators::Signatory};
 use outrigger_rt::clock;
-use outrigger_trust::ExchangeError;
+use outrigger_trust::{ExchangeError, Trust};
+use outrigger_types::operator::RequestContent;
 
 impl Driver {
     /// Executes an order on this node and sends it to all other members.
@@ -97,18 +98,40 @@ impl Driver {
     pub(super) fn apply_signed_change(
         &mut self,
         signed: SignedKeyChange,
+        certificate: Option<&CertificateInfo>,
         sender: &str,
     ) -> Result<(), KeyringError> {
-        let own = self.machine.own_record().id;
-        if self.operator.is_some_and(|operator| !signed.is_signed_by(&operator, own, clock::wall_ms())) {
+        if self.operators.initial().is_some() && !self.is_ordered(&signed, certificate) {
             return Err(KeyringError::NotSigned);
         }
         self.execute(&command(signed.change)?, sender)
     }
 
+    /// Whether an operator has signed the change, or a request to the admin API that leads to it.
+    fn is_ordered(&self, signed: &SignedKeyChange, sender: Option<&CertificateInfo>) -> bool {
+        let (signature, message, at_ms) = signed.signed_for(self.machine.own_record().id);
+        let signatory = self.operators.signatory(signature, &message, at_ms);
+        let Some(signatory) = signatory.filter(Signatory::may_change) else { return false };
+        let Some(request) = signatory.request else { return true };
+        match (&*request.method, request.path()) {
+            ("POST", "/v1/keyring") => {
+                let (body, service) = (request_body(&signed.change), sender.map(|one| one.id.service()));
+                request.has_content(RequestContent { body: body.as_bytes(), ..RequestContent::default() })
+                    && self.operators.admits(&request, service.map(Option::unwrap_or_default), Duration::ZERO)
+            }
+            // The server chooses the new key. It could also name that key in the record of trust.
+            ("POST", "/v1/members/remove") => {
+                let is_server =
+                    |(trust, machine): (&Trust, _)| trust.held().record().servers.contains_key(&machine);
+                self.connector.trust.as_ref().zip(sender.and_then(|one| one.machine)).is_some_and(is_server)
+            }
+            _ => false,
+        }
+    }
+
     /// Executes a change without a signature.
     pub(super) fn apply_key_change(&mut self, change: KeyChange, sender: &str) -> Result<(), KeyringError> {
-        if self.operator.is_some() {
+        if self.operators.initial().is_some() {
             return Err(KeyringError::NotSigned);
         }
         self.execute(&command(change)?, sender)
@@ -252,6 +275,16 @@ fn plain_changes(order: &KeyringOrder) -> Vec<KeyChange> {
             replacement.old_keys.iter().map(remove).collect()
         }
     }
+}
+
+/// The body with which `outrigger keyring` orders `change`.
+fn request_body(change: &KeyChange) -> String {
+    let (verb, key) = match change {
+        KeyChange::Install(key) => ("install", key.clone()),
+        KeyChange::Use(id) => ("use", GossipKeyId(*id).to_string()),
+        KeyChange::Remove(id) => ("remove", GossipKeyId(*id).to_string()),
+    };
+    serde_json::json!({ verb: key }).to_string()
 }
 
 fn command(change: KeyChange) -> Result<KeyringCommand, KeyringError> {

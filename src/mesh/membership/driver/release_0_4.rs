@@ -28,7 +28,8 @@ impl Driver {
         step: RemovalStep,
         sender: &str,
     ) -> Result<(), KeyringError> {
-        if self.operator.is_some_and(|operator| !removal.is_signed_by(&operator)) {
+        let has_signed = |key| self.operators.active(key).is_some() && removal.is_signed_by(&key);
+        if !self.operators.initial().is_none_or(has_signed) {
             return Err(KeyringError::NotSigned);
         }
         let Some(keyring) = removal.applied_to(&self.keyring, step) else {
@@ -41,7 +42,7 @@ impl Driver {
             tracing::warn!(node, sender, "the operator has removed a machine from the mesh");
         }
         if step == RemovalStep::Retire {
-            ban_removed(&self.connector, self.operator);
+            ban_removed(&self.connector, self.operators.initial());
         }
         let own = self.machine.own_record().id;
         for id in removal.machine.members.iter().filter(|id| **id != own) {

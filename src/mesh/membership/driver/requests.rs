@@ -129,7 +129,7 @@ impl Driver {
             SyncRequest::VouchAt(id, at) => return Ok(reply_with(self.machine.vouch_for(id, Some(at)))),
             SyncRequest::Keyring(change) => self.apply_key_change(change, &sender()).map_err(refused)?,
             SyncRequest::SignedKeyring(signed) => {
-                self.apply_signed_change(signed, &sender()).map_err(refused)?;
+                self.apply_signed_change(signed, certificate, &sender()).map_err(refused)?;
             }
             SyncRequest::Remove(removal, step) => {
                 self.apply_removal(&removal, step, &sender()).map_err(refused)?;

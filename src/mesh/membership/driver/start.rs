@@ -41,12 +41,13 @@ use crate::{
     seeds::{Lookup, VotingSeeds},
     sockets::Sockets,
 };
+use outrigger_identity::operators::Operators;
 use outrigger_identity::{MeshTls, RandomError, random_bytes};
 use outrigger_net::{BindError, is_local_ip};
 use outrigger_rt::{DrainWatch, clock, random};
 use outrigger_telemetry::metrics::{GossipMetrics, Registry};
 use outrigger_trust::Trust;
-use outrigger_types::{Live, Mono, OperatorKey};
+use outrigger_types::{Live, Mono};
 
 /// The member cannot start; no socket stays open.
 #[derive(Debug, thiserror::Error)]
@@ -97,7 +98,7 @@ pub struct Membership {
     handle: Handle,
     notices: Notices,
     queries: QueryLink,
-    operator: Option<OperatorKey>,
+    operators: Operators,
 }
 
 impl Membership {
@@ -186,17 +187,17 @@ impl Membership {
             commands,
             handle,
             queries,
-            operator: None,
+            operators: Operators::default(),
             // Closed until `Self::notices` is called.
             notices: Notices::new(mpsc::channel(1).1, mpsc::channel(1).0),
         })
     }
 
-    /// Takes changes of the keyring from other members only with the signature of this operator, if there is one.
-    /// The stored removals with that signature take effect for requests, too.
-    pub fn with_operator(self, operator: Option<OperatorKey>) -> Self {
-        release_0_4::ban_removed(&self.connector, operator);
-        Self { operator, ..self }
+    /// Takes changes of the keyring from other members only with the signature of one of `operators`, if there are any.
+    /// The stored removals that the initial one has signed take effect for requests, too.
+    pub fn with_operators(self, operators: Operators) -> Self {
+        release_0_4::ban_removed(&self.connector, operators.initial());
+        Self { operators, ..self }
     }
 
     /// Returns the handle for other parts of the process.
@@ -278,7 +279,7 @@ impl Membership {
             joining: Joining::new(self.params.join, &machine, rng, now),
             twins: Twins::new(&machine, self.salt),
             outcasts: Outcasts::default(),
-            operator: self.operator,
+            operators: self.operators,
             trust_sync: TrustSync::new(self.connector.trust.as_ref(), couriers),
             certificates: self.handle.certificates,
             may_miss_several: false,

@@ -4,7 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
-use super::{CALL_TIMEOUT, EmbeddedStore, MAX_CHANGES, WATCH_WAIT, authority_records};
+use super::{
+    CALL_TIMEOUT, EmbeddedStore, MAX_CHANGES, WATCH_WAIT, authority_records,
+    signed_calls::{Rights, SignedCall},
+};
 use crate::{
     Change, Command, Compacted, Key, Kv, Level, Outcome, Page, Request, Revision, Role, Scan,
     owners::{SIDECAR_AUTHOR, WriteClient},
@@ -29,15 +32,16 @@ impl EmbeddedStore {
         Pod::of(call, node, self.inner.pod_rules.get()?)
     }
 
-    /// Handles a command of another node to `node`, the replica of this store. `is_operator` is true for an operator's
-    /// request.
+    /// Handles a command of another node to `node`, the replica of this store.
     pub(crate) async fn handle_command(
         &self,
         node: &Node,
         call: &Call,
-        is_operator: bool,
+        signed: &SignedCall,
     ) -> Result<Bytes, Refusal> {
         let command: Command = protocol::parse_request(call)?;
+        let command = Command { author: signed.checked_author(command.author), ..command };
+        let is_operator = signed.is_operator();
         if let Some(why) =
             self.pod(call, node).filter(|_| !is_operator).and_then(|pod| pod.refuse_command(&command))
         {
@@ -70,16 +74,18 @@ impl EmbeddedStore {
         &self,
         node: &Node,
         call: &Call,
-        is_operator: bool,
+        signed: &SignedCall,
     ) -> Result<Bytes, Refusal> {
         let (query, level): (Query, Level) = protocol::parse_request(call)?;
         if node.role() == Role::Searching {
             // The state of this replica is empty; another server has a newer one.
             return Ok(protocol::write(&StoreReply::<QueryResult>::Elsewhere(None)));
         }
+        let rights = self.rights_to_read(signed, call, &query);
+        let is_operator = rights == Rights::Operator;
         let sender = WriteClient { node: call.from, caller: call.caller.as_ref(), is_operator };
         let reader = self.inner.owners.requester(sender, SIDECAR_AUTHOR);
-        let pod = self.pod(call, node).filter(|_| !is_operator);
+        let pod = self.pod(call, node).filter(|_| rights == Rights::Own);
         if let Some(why) = pod.as_ref().and_then(|pod| pod.refuse_query(&query)) {
             return Ok(protocol::write(&StoreReply::<QueryResult>::Denied(why)));
         }

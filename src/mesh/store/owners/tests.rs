@@ -7,6 +7,7 @@ use outrigger_store_core::{
     command::Lifetime,
     key::{Key, LeaseId, OpId},
 };
+use outrigger_types::{OperatorKey, Secret};
 
 /// Keys are `rule/SERVICE/...`, `way/SERVICE/...`, and others without an owner. The value of `later/...` is a key
 /// and its later value.
@@ -81,8 +82,11 @@ fn keys_of_a_service_are_writable_only_by_its_sidecars_and_operators() {
     ] {
         let (token, request) = (Secret::new(&"0".repeat(64)), one(operation));
         let may = |operator: Option<OperatorKey>, token: Option<&Secret>| {
-            let owners = Owners::new(OWNERSHIP_RULES, operator, Some(web.clone()), Arc::default());
-            let writer = WriteClient { node: 1, caller: Some(&web), is_operator: owners.is_operator(token) };
+            let owners =
+                Owners::new(OWNERSHIP_RULES, Operators::new(operator), Some(web.clone()), Arc::default());
+            let key = token.and_then(|token| OperatorKey::from_token(token.expose()));
+            let is_operator = key.is_some_and(|key| owners.operators.active(key).is_some());
+            let writer = WriteClient { node: 1, caller: Some(&web), is_operator };
             let refusal = owners.refusal(&kv, &by("a", &request), writer, &BTreeSet::new());
             assert!(refusal.is_none() || owners.may_touch(&request), "{request:?}");
             writer.is_operator || refusal.is_none()
@@ -98,7 +102,7 @@ fn keys_of_a_service_are_writable_only_by_its_sidecars_and_operators() {
         let Request::Transact(Transaction { then, .. }) = &request else { continue };
         let otherwise = Request::Transact(Transaction { otherwise: then.clone(), ..Transaction::default() });
         let writer = WriteClient { node: 1, caller: Some(&web), is_operator: false };
-        let owners = Owners::new(OWNERSHIP_RULES, None, Some(web.clone()), Arc::default());
+        let owners = Owners::new(OWNERSHIP_RULES, Operators::default(), Some(web.clone()), Arc::default());
         assert_eq!(
             owners.refusal(&kv, &by("a", &otherwise), writer, &BTreeSet::new()).is_none(),
             expected[0]
@@ -124,7 +128,7 @@ fn a_writer_cannot_revoke_renew_or_join_a_lease_that_holds_keys_of_another_owner
         stay: Lifetime::Lease(lease),
     };
     kv.apply(&command(2, one(bound)));
-    let owners = Owners::new(OWNERSHIP_RULES, None, Some(web.clone()), Arc::default());
+    let owners = Owners::new(OWNERSHIP_RULES, Operators::default(), Some(web.clone()), Arc::default());
     let writer = WriteClient { node: 1, caller: Some(&web), is_operator: false };
     let joining = |key| {
         one(Operation::Put { key: Key::new(key).unwrap(), value: "web".into(), stay: Lifetime::Lease(lease) })
@@ -167,7 +171,8 @@ fn own_keys_are_closed_to_members_unless_a_rule_opens_them() {
         let command = by(author, &one(operation));
         let token = OperatorKey::from_token(&"0".repeat(64));
         let results = [(None, None), (Some(&web), None), (Some(&web), token)].map(|(caller, operator)| {
-            let owners = Owners::new(OWNERSHIP_RULES, operator, caller.cloned(), Arc::default());
+            let owners =
+                Owners::new(OWNERSHIP_RULES, Operators::new(operator), caller.cloned(), Arc::default());
             let refusal = owners.refusal(
                 &kv,
                 &command,

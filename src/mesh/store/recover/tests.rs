@@ -50,7 +50,7 @@ impl Server {
         let (drain, mut tasks) = (Drain::default(), Tasks::default());
         let service = StoreService::open(ServiceParams {
             concerns: OwnershipRules::NONE,
-            operator: None,
+            operators: outrigger_identity::operators::Operators::default(),
             id: 1,
             node: "one".into(),
             cluster: "tests".into(),

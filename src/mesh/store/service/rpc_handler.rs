@@ -88,7 +88,7 @@ impl RpcHandler {
             })));
         }
         // Check the call as received, because that is what was signed.
-        let is_operator = parts.owners.is_signed_by_operator(&call);
+        let signed = self.store.signed_call(&call, &node);
         let policy = fence::sender_policy(call.method.as_str());
         let call = match policy {
             Some(policy) => Call { body: parts.fence.admit(call.body.clone(), policy)?, ..call },
@@ -97,8 +97,9 @@ impl RpcHandler {
         let is_member_change = operator_commands::is_change(&call);
         let is_write = is_member_change || call.method.as_str() == COMMAND;
         let refusal = is_write.then(|| self.writers.denial_reason(&call, &node)).flatten();
-        let change_refusal =
-            || is_member_change.then(|| parts.owners.refuse_membership_change(is_operator)).flatten();
+        let change_refusal = || {
+            is_member_change.then(|| parts.owners.refuse_membership_change(signed.is_operator())).flatten()
+        };
         if let Some(reason) = refusal.or_else(change_refusal) {
             // This result has the same encoding for all methods.
             return Ok(ready_response(protocol::write(&StoreReply::<Outcome>::Denied(reason))));
@@ -115,8 +116,8 @@ impl RpcHandler {
                 OPERATOR_REQUEST => Ok(protocol::write(
                     &store.handle_operator_request(&protocol::parse_request(&call)?).await,
                 )),
-                COMMAND => store.handle_command(&node, &call, is_operator).await,
-                QUERY => store.handle_read(&node, &call, is_operator).await,
+                COMMAND => store.handle_command(&node, &call, &signed).await,
+                QUERY => store.handle_read(&node, &call, &signed).await,
                 _ => {
                     let unknown = || Err(Refusal::new(StatusCode::NOT_FOUND, protocol::UNKNOWN_CALL));
                     node.handle_rpc(&call).await.unwrap_or_else(unknown)

@@ -71,7 +71,7 @@ async fn started(expect: usize, allow: &[Writer]) -> ([Store; 2], Running) {
     for (id, mode) in [(1, StoreMode::Server), (2, StoreMode::Client)] {
         let service = StoreService::open(ServiceParams {
             concerns: OwnershipRules::NONE,
-            operator: None,
+            operators: outrigger_identity::operators::Operators::default(),
             id,
             node: "node".into(),
             cluster: "tests".into(),

@@ -2,6 +2,7 @@
 
 pub mod keys;
 pub mod meetings;
+pub mod operators;
 pub mod record;
 #[cfg(test)]
 mod simulation;

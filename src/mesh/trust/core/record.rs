@@ -33,7 +33,7 @@ pub struct Record {
     pub invitations: BTreeMap<TokenId, Stamp>,
     /// Tokens that are used up, and when they expire.
     pub used_invitations: BTreeMap<TokenId, Stamp>,
-    /// The names that removed machines had.
+    /// The names that removed machines had. It also holds the [operators](super::operators).
     pub removals: BTreeSet<Removal>,
     /// The gossip keys, by a hash that does not reveal them.
     pub gossip_keys: BTreeMap<Fingerprint, GossipKeyState>,
@@ -226,7 +226,7 @@ impl Removal {
 
     /// When the last invitation from before it expires.
     fn end(&self) -> Stamp {
-        self.at.plus(366 * DAY)
+        self.at.plus(REMOVAL_LIFETIME)
     }
 }
 
@@ -241,6 +241,8 @@ fn merge_maps<K: Ord + Copy, V: Clone>(
 }
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
+/// Longer than any invitation is valid.
+pub(super) const REMOVAL_LIFETIME: Duration = Duration::from_secs(366 * 24 * 3600);
 /// A ban need not be passed on this long after its subject has expired.
 const IGNORED_AFTER: Duration = DAY;
 /// Much later, so that a member with a slow clock misses nothing in a new version.

@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use http::{Method, Request};
-use hyper::body::Incoming;
 
 use super::{OwnKeys, idempotency::IdempotencyKey, own_keys::LeaseOrigin, parse::parse_ttl, with_timeout_or};
 use crate::{
     Problem,
-    body::{parse, read_body},
+    body::{Body, parse, read_body},
     query::{Query, number},
     response::{self, AdminResponse},
 };
@@ -21,7 +20,7 @@ use outrigger_types::counted;
 pub(crate) async fn grant(
     store: &Store,
     own: Option<&OwnKeys<'_>>,
-    request: Request<Incoming>,
+    request: Request<Body>,
 ) -> Result<AdminResponse, Problem> {
     Query::parse(request.uri().query())?.finish()?;
     let idempotency = IdempotencyKey::from_headers(request.headers())?;
@@ -38,7 +37,7 @@ pub(crate) async fn keep_alive_or_revoke(
     store: &Store,
     own: Option<&OwnKeys<'_>>,
     name: &str,
-    request: Request<Incoming>,
+    request: Request<Body>,
 ) -> Result<AdminResponse, Problem> {
     Query::parse(request.uri().query())?.finish()?;
     let lease = number(name).map(LeaseId);

@@ -10,7 +10,6 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{Method, Request, StatusCode};
-use hyper::body::Incoming;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Map, Value};
 
@@ -25,7 +24,7 @@ use crate::{
 };
 use outrigger_admin::{
     Problem,
-    body::{parse, read_body},
+    body::{Body, parse, read_body},
     kv,
     query::{Query, parse_flag, percent_decode},
     response::{self, AdminResponse},
@@ -93,7 +92,7 @@ pub(super) async fn handle_canary(
     backend: &Arc<dyn SharedBackend>,
     store: &Store,
     path: &str,
-    request: Request<Incoming>,
+    request: Request<Body>,
 ) -> Result<AdminResponse, Problem> {
     let started = clock::now();
     if store.embedded().is_none() {
@@ -158,7 +157,7 @@ pub(super) async fn handle_rollout(
     backend: &Arc<dyn SharedBackend>,
     store: &Store,
     path: &str,
-    request: Request<Incoming>,
+    request: Request<Body>,
 ) -> Result<AdminResponse, Problem> {
     let started = clock::now();
     let (name, key) = name_and_key(ROLLOUTS, path)?;

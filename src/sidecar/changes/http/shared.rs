@@ -5,13 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, header::IF_MATCH};
-use hyper::body::Incoming;
 
 use super::state::entry::{self, EntryRequest};
 use crate::backend::SharedBackend;
 use outrigger_admin::{
     Problem,
-    body::read_body,
+    body::{Body, read_body},
     query::{Query, number, parse_flag, percent_decode},
     response::{self, AdminResponse},
 };
@@ -25,7 +24,7 @@ pub(super) async fn handle(
     store: &Store,
     kind: RecordKind,
     path: &str,
-    request: Request<Incoming>,
+    request: Request<Body>,
 ) -> Result<AdminResponse, Problem> {
     let name =
         percent_decode(path).ok_or_else(|| Problem::bad_request("the name is not percent-encoded UTF-8"))?;

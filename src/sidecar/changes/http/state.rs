@@ -15,6 +15,7 @@ pub(crate) mod rollout;
 #[cfg(test)]
 mod tests;
 
+use outrigger_admin::body::Body;
 use outrigger_admin::changes::StateOperation;
 use outrigger_api::shared::{SharedDiff, SharedLog, SharedState};
 use std::{
@@ -25,7 +26,6 @@ use std::{
 
 use bytes::Bytes;
 use http::{Request, StatusCode};
-use hyper::body::Incoming;
 
 pub use self::{
     bundle::{BUNDLE_KEY, NUMBERS_KEY},
@@ -85,7 +85,7 @@ pub(super) async fn handle(
     backend: &Arc<dyn SharedBackend>,
     store: &Store,
     operation: StateOperation,
-    request: Request<Incoming>,
+    request: Request<Body>,
 ) -> Result<AdminResponse, Problem> {
     match operation {
         StateOperation::Revert => return revert::handle(backend, store, request).await,

@@ -17,14 +17,14 @@ use outrigger_journal::ANONYMOUS;
 use outrigger_policy::authz::{Action, EnforcementMode, Intentions, Port, RuleSource};
 use outrigger_rt::run_blocking;
 use outrigger_snapshot::listeners::MtlsMode;
-use outrigger_types::{NamespacePattern, Secret, SpiffeId};
+use outrigger_types::{Credential, NamespacePattern, SpiffeId};
 
 /// Who may call you?
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Access {}
 
 /// Asks all sidecars that take requests, and joins the instances that agree. Cancel-safe.
-pub(crate) async fn collect(sidecar: &Sidecar, token: Option<&Secret>) -> MeshAccess {
+pub(crate) async fn collect(sidecar: &Sidecar, token: Option<&Credential>) -> MeshAccess {
     let mut nodes = proved_nodes(sidecar);
     nodes.retain(|node| !listeners(sidecar, node).is_empty());
     let answers = sidecar.ask(nodes, &Access {}, token, usual_deadline()).await;

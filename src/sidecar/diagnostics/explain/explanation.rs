@@ -18,7 +18,7 @@ use crate::members::{Node, Sidecar};
 use outrigger_admin::Problem;
 use outrigger_api::explain::{ExplainRequest, Explanation};
 use outrigger_rt::clock;
-use outrigger_types::Secret;
+use outrigger_types::Credential;
 
 /// Explains the request that `body` describes. `token` may be the operator's. Cancel-safe.
 ///
@@ -27,7 +27,7 @@ use outrigger_types::Secret;
 pub(crate) async fn explain(
     sidecar: &Sidecar,
     body: &[u8],
-    token: Option<&Secret>,
+    token: Option<&Credential>,
 ) -> Result<Explanation, Problem> {
     let invalid = |detail| Problem::new(StatusCode::BAD_REQUEST, detail);
     // The parser's message may quote a value.

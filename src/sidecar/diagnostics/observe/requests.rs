@@ -12,18 +12,18 @@ use self::own::{Found, Page};
 use crate::members::{Answers, Node, Sidecar, usual_deadline};
 use outrigger_admin::{
     Problem,
-    query::{Query, number, parse_flag},
+    query::{Query, number, parse_flag, percent_decode},
 };
 use outrigger_api::mesh::{RequestList, RequestTree};
 use outrigger_journal::Filter;
 use outrigger_process::queries::live_members;
 use outrigger_rt::{clock, random};
-use outrigger_types::{Direction, Secret};
+use outrigger_types::{Credential, Direction, operator::SignedRequest};
 
 pub(crate) async fn tap(
     sidecar: &Sidecar,
     mut query: Query,
-    token: Option<&Secret>,
+    token: Option<&Credential>,
 ) -> Result<RequestList, Problem> {
     let session = query.take_as("session", "the `session` of an earlier response", number)?;
     let session = session.unwrap_or_else(|| random::seeded(clock::now().as_nanos()).u64(..));
@@ -34,7 +34,7 @@ pub(crate) async fn tap(
 pub(crate) async fn latest(
     sidecar: &Sidecar,
     query: Query,
-    token: Option<&Secret>,
+    token: Option<&Credential>,
 ) -> Result<RequestList, Problem> {
     let mut list = list(sidecar, query, token, |filter, limit| Question::Latest {
         filter,
@@ -49,7 +49,7 @@ pub(crate) async fn latest(
 pub(crate) async fn follow(
     sidecar: &Sidecar,
     id: String,
-    token: Option<&Secret>,
+    token: Option<&Credential>,
 ) -> Result<RequestTree, Problem> {
     if id.len() > MAX_ID || !id.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(Problem::bad_request(format!("an ID has up to {MAX_ID} visible ASCII characters")));
@@ -97,7 +97,7 @@ pub fn parse_status(text: &str) -> Option<RangeInclusive<u16>> {
 async fn list(
     sidecar: &Sidecar,
     mut query: Query,
-    token: Option<&Secret>,
+    token: Option<&Credential>,
     question: impl FnOnce(Filter, usize) -> Question,
 ) -> Result<RequestList, Problem> {
     let only = query.take("node");
@@ -115,6 +115,27 @@ async fn list(
     let mut items: Vec<_> = hops.into_iter().map(|found| found.hop).collect();
     items.sort_by(|one, other| one.at.cmp(&other.at));
     Ok(RequestList { items, session: None, skipped, local_only, unanswered })
+}
+
+/// Whether a sidecar that has got `request` from an operator would put `question` to this one.
+fn follows_from(question: &Question, request: &SignedRequest, sidecar: &Sidecar) -> bool {
+    let has_filter = |filter: &Filter| {
+        Query::parse(request.query()).is_ok_and(|mut query| {
+            let (node, _) = (query.take("node"), query.take("session"));
+            node.is_none_or(|node| node == sidecar.node())
+                && parse_filter(query).is_ok_and(|one| one == *filter)
+        })
+    };
+    request.is_login()
+        || match question {
+            Question::Tap { filter, .. } => request.path() == "/v1/mesh/tap" && has_filter(filter),
+            Question::Latest { filter, .. } => request.path() == "/v1/mesh/requests" && has_filter(filter),
+            // The others come from the answers of other members, and cannot be checked here.
+            Question::Ids(ids) => {
+                let named = request.path().strip_prefix("/v1/mesh/requests/").and_then(percent_decode);
+                named.is_some_and(|id| ids.contains(&id))
+            }
+        }
 }
 
 fn parse_filter(mut query: Query) -> Result<Filter, Problem> {
@@ -135,12 +156,12 @@ fn parse_filter(mut query: Query) -> Result<Filter, Problem> {
 }
 
 /// The sidecars whose requests the client may see, selected by their names.
-fn readable(sidecar: &Sidecar, token: Option<&Secret>, selects: impl Fn(&str) -> bool) -> Vec<Node> {
+fn readable(sidecar: &Sidecar, token: Option<&Credential>, selects: impl Fn(&str) -> bool) -> Vec<Node> {
     let nodes = sidecar.nodes().into_iter();
     nodes.filter(|node| (token.is_some() || node.member.is_none()) && selects(&node.name)).collect()
 }
 
-fn is_local_only(sidecar: &Sidecar, token: Option<&Secret>) -> bool {
+fn is_local_only(sidecar: &Sidecar, token: Option<&Credential>) -> bool {
     token.is_none() && sidecar.parts.membership.is_some()
 }
 

@@ -23,7 +23,7 @@ use outrigger_api::mesh::MeshStatus;
 use outrigger_identity::TlsRefusal;
 use outrigger_membership::{MemberState, QueryError};
 use outrigger_rt::clock;
-use outrigger_types::Secret;
+use outrigger_types::Credential;
 
 /// What do you see?
 #[derive(Serialize, Deserialize)]
@@ -53,7 +53,7 @@ pub fn replay(json: &str) -> Result<MeshStatus, String> {
     }
 }
 
-pub(crate) async fn survey(sidecar: &Sidecar, token: Option<&Secret>) -> Survey {
+pub(crate) async fn survey(sidecar: &Sidecar, token: Option<&Credential>) -> Survey {
     let ask = |deadline| sidecar.ask(sidecar.audience(token), &Question, token, deadline);
     let deadline = usual_deadline();
     let (mut answers, ()) = tokio::join!(ask(deadline), refresh_ports(sidecar));

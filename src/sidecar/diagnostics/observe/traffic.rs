@@ -16,7 +16,7 @@ use outrigger_admin::{Problem, query::Query};
 use outrigger_api::mesh::{ServiceQueue, Traffic, TrafficRow};
 use outrigger_journal::{ANONYMOUS, Call, ConnectionRow, Counts, Filter};
 use outrigger_rt::clock;
-use outrigger_types::{CollectMap as _, Direction, Secret};
+use outrigger_types::{CollectMap as _, Credential, Direction};
 
 pub(crate) type Reports = Answers<Report>;
 
@@ -88,7 +88,7 @@ impl members::Question for Question {
 pub(crate) async fn gather(
     Observer { sidecar, traffic, .. }: &Observer,
     mut query: Query,
-    token: Option<&Secret>,
+    token: Option<&Credential>,
 ) -> Result<Traffic, Problem> {
     let by = query
         .take_as("by", "`service`, `route` or `instance`", |text| serde_json::from_value(text.into()).ok())?;

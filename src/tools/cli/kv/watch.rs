@@ -83,6 +83,7 @@ pub(super) fn is_retryable(error: &AdminError) -> bool {
         AdminError::Token(..)
         | AdminError::PermissionDenied(_)
         | AdminError::TokenWithheld(..)
+        | AdminError::Unsigned(_)
         | AdminError::Invalid(_) => false,
     }
 }

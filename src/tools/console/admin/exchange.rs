@@ -2,7 +2,7 @@
 
 use std::{
     io::{self, ErrorKind},
-    path::PathBuf,
+    path::Path,
     time::Duration,
 };
 
@@ -17,7 +17,7 @@ use outrigger_client::{
 use outrigger_identity::Alpn;
 use outrigger_net::{DialError, Stream};
 use outrigger_rt::clock;
-use outrigger_types::{EndpointAddress, IDEMPOTENCY_KEY, Mono};
+use outrigger_types::{EndpointAddress, IDEMPOTENCY_KEY, Mono, operator::CHALLENGE_REQUEST};
 
 /// One request to the admin API.
 pub(super) struct AdminRequest<'a> {
@@ -26,33 +26,47 @@ pub(super) struct AdminRequest<'a> {
     pub(super) body: String,
     /// Idempotency key: repeated requests with the same key are executed once.
     pub(super) idempotency_key: Option<&'a str>,
+    /// The method and path of the request for which this one fetches the challenge.
+    pub(super) next: Option<&'a str>,
 }
 
-/// A token, and where it is from.
-pub(super) struct Token {
-    pub(super) text: String,
-    pub(super) file: PathBuf,
+/// The value of `Authorization`, and the file of its token.
+pub(super) struct Authorization<'a> {
+    pub(super) value: String,
+    pub(super) file: &'a Path,
     /// Whether the user has named the file.
     pub(super) is_named: bool,
+}
+
+impl<'a> AdminRequest<'a> {
+    /// A request without an idempotency key.
+    pub(super) const fn new(method: &'a str, path: &'a str, body: String) -> Self {
+        Self { method, path, body, idempotency_key: None, next: None }
+    }
+
+    /// Asks which credentials the sidecar takes.
+    pub(super) fn probe(next: Option<&'a str>) -> Self {
+        Self { next, ..Self::new("GET", "/livez", String::new()) }
+    }
 }
 
 /// Returns the response, whatever its status. Not for async code.
 pub(super) fn exchange(
     addr: &AdminAddress,
     request: &AdminRequest<'_>,
-    token: Option<&Token>,
+    token: Option<&Authorization<'_>>,
     deadline: Mono,
     max_bytes: u64,
 ) -> Result<Response<Bytes>, AdminError> {
     let unreachable = |error| AdminError::Unreachable(addr.to_string(), error);
-    let message = build(addr, request, token.map(|token| &*token.text))
+    let message = build(addr, request, token.map(|token| &*token.value))
         .map_err(|error| AdminError::Invalid(error.to_string()))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(unreachable)?;
     let sent = runtime.block_on(async {
         let stream = connect(addr, deadline.since(clock::now()))
             .await
             .map_err(|error| connect_failure(addr, error))?;
-        if let Some(Token { file, is_named, .. }) = token {
+        if let Some(Authorization { file, is_named, .. }) = token {
             let recipient = tokio::time::timeout(deadline.since(clock::now()), Recipient::of(&stream)).await;
             if let Some(objection) =
                 recipient.map_err(|_| unreachable(timeout_error()))?.objection(file, *is_named)
@@ -88,11 +102,10 @@ pub(super) fn exchange(
 fn build(
     addr: &AdminAddress,
     request: &AdminRequest<'_>,
-    token: Option<&str>,
+    authorization: Option<&str>,
 ) -> http::Result<Request<Bytes>> {
-    let AdminRequest { method, path, body, idempotency_key } = request;
-    let host = if let AdminAddress::Http(authority) = addr { authority } else { "localhost" };
-    let mut message = Request::builder().method(*method).uri(*path).header(header::HOST, host);
+    let AdminRequest { method, path, body, idempotency_key, next } = request;
+    let mut message = Request::builder().method(*method).uri(*path).header(header::HOST, addr.host());
     if *method != "GET" {
         // Browsers do not let a page of another site send this header.
         message = message.header("x-outrigger", "1").header(header::CONTENT_LENGTH, body.len());
@@ -106,8 +119,11 @@ fn build(
     if let Some(key) = idempotency_key {
         message = message.header(IDEMPOTENCY_KEY, *key);
     }
-    if let Some(token) = token {
-        message = message.header(header::AUTHORIZATION, format!("Bearer {token}"));
+    if let Some(next) = next {
+        message = message.header(CHALLENGE_REQUEST, *next);
+    }
+    if let Some(value) = authorization {
+        message = message.header(header::AUTHORIZATION, value);
     }
     message.body(body.clone().into())
 }
@@ -167,7 +183,7 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = AdminAddress::Http(listener.local_addr().unwrap().to_string());
         let exit_code = |method, timeout| {
-            let request = AdminRequest { method, path: "/v1/kv", body: String::new(), idempotency_key: None };
+            let request = AdminRequest::new(method, "/v1/kv", String::new());
             exchange(&addr, &request, None, clock::now().after(timeout), MAX_RESPONSE)
                 .unwrap_err()
                 .exit_code()
@@ -185,7 +201,7 @@ mod tests {
     fn a_server_of_another_protocol_is_no_sidecar() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = AdminAddress::Http(listener.local_addr().unwrap().to_string());
-        let request = AdminRequest { method: "GET", path: "/", body: String::new(), idempotency_key: None };
+        let request = AdminRequest::new("GET", "/", String::new());
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let mut stream = listener.accept().unwrap().0;

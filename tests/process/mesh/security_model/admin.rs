@@ -24,7 +24,8 @@ pub(super) async fn is_allowed(mesh: &Mesh, party: Party, route: &str, subject: 
     }
     // These name nobody, or cannot be carried out in a mesh with one server. The check comes before that. A drained sidecar
     // is not ready.
-    let is_futile = route.starts_with("POST /v1/raft/") || route == "POST /v1/members/remove";
+    let is_futile = route.starts_with("POST /v1/raft/")
+        || ["POST /v1/members/remove", "POST /v1/operators"].contains(&route);
     let expected: &[u16] = if is_futile { &[404, 409] } else { &[200] };
     assert!(expected.contains(&response.status), "{} sent {line} {body}: {}", party.name(), response.text());
     true
@@ -83,6 +84,7 @@ async fn prepare(mesh: &Mesh, route: &str, subject: &str) -> (String, Value) {
         }
         "POST /v1/intentions" => json!({ "from": "web" }),
         "POST /v1/explain" => json!({ "method": "GET", "url": "http://shop/" }),
+        "POST /v1/operators" => json!({ "end": "nobody" }),
         "PUT /v1/log" => json!({ "level": "info" }),
         "PUT /v1/kv" => json!({ "key": format!("{subject}/key"), "value": "1" }),
         "POST /v1/kv" => json!({ "then": [{ "delete": format!("{subject}/key") }] }),

@@ -65,7 +65,11 @@ pub(super) async fn can_read(mesh: &Mesh, party: Party, kind: &str, subject: &st
     let (one, listed) = (format!("GET /v1/kv?key={key}"), format!("GET /v1/kv?prefix={key}"));
     let (one, listed) = (mesh.admin(party, &one, "").await, mesh.admin(party, &listed, "").await);
     // What is hidden from a party does not exist for it.
-    assert!([200, 403, 404].contains(&one.status), "{key}: {}", one.text());
+    assert!(
+        [200, 404].contains(&one.status) || super::admin::is_refusal(party, &one),
+        "{key}: {}",
+        one.text()
+    );
     one.status == 200 || (listed.status == 200 && listed.text().contains(&format!("\"{key}\"")))
 }
 

@@ -1,8 +1,17 @@
 //! The parties of the security model, and the mesh in which they act.
 
+use std::sync::Mutex;
+
+use outrigger::types::{
+    Credential, OperatorKey, Secret,
+    operator::{
+        CHALLENGE, CHALLENGE_REQUEST, Challenge, Operator, OperatorRole, Proof, RequestContent, SignedRequest,
+    },
+};
 use outrigger_testkit::{Need, has};
 use serde_json::Value;
 
+use crate::mesh::operators::Person;
 use crate::support::{
     Response,
     authority::Credentials,
@@ -18,17 +27,23 @@ const SERVICES: [&str; 4] = ["mesh-server", "web", "app.prod", VICTIM];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Party {
     Operator,
+    Reader,
+    Ended,
     Server,
     Member,
     Pod,
     LocalUser,
     Application,
     Outsider,
+    /// The operator at the sidecar with the least rights. It has no column of its own.
+    OperatorInPod,
 }
 
 impl Party {
-    pub(super) const ALL: [Self; 7] = [
+    pub(super) const ALL: [Self; 9] = [
         Self::Operator,
+        Self::Reader,
+        Self::Ended,
         Self::Server,
         Self::Member,
         Self::Pod,
@@ -38,15 +53,32 @@ impl Party {
     ];
 
     pub(super) fn name(self) -> &'static str {
-        ["operator", "server", "member", "pod", "local user", "application", "outsider"][self as usize]
+        [
+            "operator",
+            "reader",
+            "ended operator",
+            "server",
+            "member",
+            "pod",
+            "local user",
+            "application",
+            "outsider",
+            "operator in a pod",
+        ][self as usize]
     }
 
     /// The service that "own" means.
     pub(super) fn service(self) -> &'static str {
         match self {
             Self::Server => "mesh-server",
-            Self::Pod => "app.prod",
-            Self::Operator | Self::Member | Self::LocalUser | Self::Application | Self::Outsider => "web",
+            Self::Pod | Self::OperatorInPod => "app.prod",
+            Self::Operator
+            | Self::Reader
+            | Self::Ended
+            | Self::Member
+            | Self::LocalUser
+            | Self::Application
+            | Self::Outsider => "web",
         }
     }
 }
@@ -56,6 +88,10 @@ pub(super) struct Mesh {
     machines: Vec<Machine>,
     ids: Vec<u64>,
     pub(super) token: String,
+    reader: String,
+    ended: String,
+    /// What members and pods show in place of a token that they have made themselves.
+    shown: Mutex<Option<Credential>>,
     is_root: bool,
 }
 
@@ -92,7 +128,10 @@ impl Mesh {
             let own = machine.json("/v1/members").await["own"].as_str().map(|id| u64::from_str_radix(id, 16));
             ids.push(own.expect("an ID").expect("hexadecimal digits"));
         }
-        Self { machines, ids, token, is_root: has(Need::Root) }
+        let reader = Person::added(&machines[0], "rae", &[]).await.token();
+        let ended = Person::added(&machines[0], "eve", &["--role", "admin"]).await.token();
+        machines[0].succeed(&["operators", "end", "eve"]).await;
+        Self { machines, ids, token, reader, ended, shown: Mutex::default(), is_root: has(Need::Root) }
     }
 
     /// Only root can act as another user.
@@ -113,9 +152,15 @@ impl Mesh {
     /// Sends `line`, a method and a target, to the admin API that the party can reach.
     pub(super) async fn admin(&self, party: Party, line: &str, body: &str) -> Response {
         let (own, _) = self.member(party.service());
-        let authorization = format!("authorization: Bearer {}\r\n", self.token);
+        let authorization = match party {
+            Party::Reader | Party::Ended | Party::OperatorInPod => self.sign(party, line, body).await,
+            _ => format!("authorization: Bearer {}\r\n", self.token),
+        };
         let (address, user, fields) = match party {
             Party::Operator => (self.server().address(15000), None, &*authorization),
+            Party::Reader | Party::Ended | Party::OperatorInPod => {
+                (own.address(15000), self.is_root.then_some(NOBODY), &*authorization)
+            }
             Party::Server | Party::Member | Party::Pod => (own.address(15000), None, ""),
             Party::LocalUser => (own.address(15000), Some(NOBODY), ""),
             // Directly it is a local user, so this is its other way: through its sidecar.
@@ -123,6 +168,33 @@ impl Mesh {
             Party::Outsider => (own.address(15020), None, ""),
         };
         request(address, user, line, fields, body).await
+    }
+
+    /// The header with which a command of the party signs a request.
+    async fn sign(&self, party: Party, line: &str, body: &str) -> String {
+        let (method, target) = line.split_once(' ').expect("a method and a target");
+        let next = format!("{CHALLENGE_REQUEST}: {}\r\n", line.split('?').next().unwrap_or_default());
+        let response =
+            request(self.member(party.service()).0.address(15000), None, "GET /livez", &next, "").await;
+        let challenge = response.field(CHALLENGE).and_then(Challenge::parse).expect("a challenge");
+        format!("authorization: Outrigger {}\r\n", self.signature(party, &challenge, (method, target, body)))
+    }
+
+    pub(super) fn signature(
+        &self,
+        party: Party,
+        challenge: &Challenge,
+        (method, target, body): (&str, &str, &str),
+    ) -> String {
+        let content = RequestContent { body: body.as_bytes(), ..RequestContent::default() };
+        SignedRequest::sign(
+            &self.token_of(party),
+            challenge,
+            ("localhost", method, target),
+            content,
+            super::ports::now_ms(),
+        )
+        .expect("a token")
     }
 
     /// Sends a request that must succeed as the operator.
@@ -146,12 +218,35 @@ impl Mesh {
         Dialer::with_cert(&Credentials { chain: read("tls.crt"), key: read("tls.key"), serial: 0 })
     }
 
-    /// The token with which the party signs: the operator's, or one that it has made itself.
-    pub(super) fn signing_token(&self, party: Party) -> outrigger::types::Secret {
-        outrigger::types::Secret::new(&if party == Party::Operator {
-            self.token.clone()
-        } else {
-            "ab".repeat(32)
-        })
+    /// The token of the party, or one that it has made itself.
+    pub(super) fn token_of(&self, party: Party) -> String {
+        match party {
+            Party::Operator | Party::OperatorInPod => self.token.clone(),
+            Party::Reader => self.reader.clone(),
+            Party::Ended => self.ended.clone(),
+            _ => "ab".repeat(32),
+        }
+    }
+
+    /// What a modified sidecar of the party signs with. It claims the greater role.
+    pub(super) fn credential(&self, party: Party) -> Credential {
+        let shown = self.shown.lock().expect("no panic").clone();
+        if let Some(shown) = shown.filter(|_| matches!(party, Party::Member | Party::Pod)) {
+            return shown;
+        }
+        let token = self.token_of(party);
+        let operator = matches!(party, Party::Reader | Party::Ended).then(|| Operator {
+            name: "named".into(),
+            key: OperatorKey::from_token(&token).expect("a token"),
+            role: OperatorRole::Admin,
+            expires_at: None,
+            ended_at: None,
+        });
+        Credential { operator, proof: Proof::Token(Secret::new(&token)) }
+    }
+
+    /// From now on, the member and the pod show `credential`.
+    pub(super) fn let_members_show(&self, credential: Credential) {
+        *self.shown.lock().expect("no panic") = Some(credential);
     }
 }

@@ -15,8 +15,15 @@ use outrigger::{
         },
     },
     peer::rpc::sign_call,
-    store::core::bootstrap::{Ballot, Message},
-    types::TrustDomain,
+    store::core::{
+        bootstrap::{Ballot, Message},
+        command::{Command, Lifetime, Request, Transaction},
+        key::{Key, OpId},
+    },
+    types::{
+        Credential, TrustDomain,
+        operator::{Challenge, Proof, SignedRequest},
+    },
 };
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -24,14 +31,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::parties::{Mesh, Party, VICTIM};
 use crate::support::{App, Client, tls::ClientTlsStream, within};
 
-fn now_ms() -> u64 {
+pub(super) fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("a time after 1970").as_millis() as u64
 }
 
 /// Whether a call to the port of the store passes the checks. Most bodies are then found to be malformed.
 pub(super) async fn can_call(mesh: &Mesh, party: Party, method: &str, subject: &str) -> bool {
     let is_for_server = method.starts_with("store/") || method.starts_with("raft/");
-    let (callee, to) = mesh.member(if is_for_server { "mesh-server" } else { subject });
     // The ID of any store, and a request that changes nothing.
     let body = Bytes::from(match method {
         "store/order" => [&[0; 8][..], &[1, 1, 1, b'x']].concat(),
@@ -41,6 +47,27 @@ pub(super) async fn can_call(mesh: &Mesh, party: Party, method: &str, subject: &
         }
         _ => vec![0; 8],
     });
+    is_let_through(mesh, party, if is_for_server { "mesh-server" } else { subject }, method, body).await
+}
+
+/// Whether the party can read a key of the authority, and write another key that is only for the operator.
+pub(super) async fn reads_and_writes_as_operator(mesh: &Mesh, party: Party) -> [bool; 2] {
+    let key = |text| Key::new(text).expect("a key");
+    // The first kind of query, at the first level.
+    let query = postcard::to_allocvec(&([0_u8; 8], 0_u8, key("outrigger/ca/changed"), 0_u8));
+    let request =
+        Request::Transact(Transaction::put(key("outrigger/machines/any"), "{}".into(), Lifetime::Forever));
+    let op = OpId { client: fastrand::u64(1..), sequence: 1 };
+    let command =
+        postcard::to_allocvec(&([0_u8; 8], Command { op, at_ms: now_ms(), author: "a".into(), request }));
+    let send = async |method, body: postcard::Result<Vec<u8>>| {
+        is_let_through(mesh, party, "mesh-server", method, body.expect("a message").into()).await
+    };
+    [send("store/query", query).await, send("store/command", command).await]
+}
+
+async fn is_let_through(mesh: &Mesh, party: Party, service: &str, method: &str, body: Bytes) -> bool {
+    let (callee, to) = mesh.member(service);
     let request = http::Request::post(format!("https://member/v1/{method}"))
         .header("outrigger-cluster", "default")
         .header("outrigger-from", mesh.member(party.service()).1)
@@ -48,7 +75,7 @@ pub(super) async fn can_call(mesh: &Mesh, party: Party, method: &str, subject: &
         .header("outrigger-deadline-ms", 10_000)
         .header(
             "outrigger-operator",
-            sign_call(&mesh.signing_token(party), to, method, &body, now_ms()).expect("a token"),
+            sign_call(&mesh.credential(party), to, method, &body, now_ms()).expect("a token"),
         );
     let call = async {
         let stream = mesh.dialer(party).with_alpn("h2").connect(callee.address(7947)).await.ok()?;
@@ -145,7 +172,7 @@ pub(super) async fn can_gossip(mesh: &Mesh, party: Party, name: &str, subject: &
         return relays(server, 7946).await.is_some();
     }
     let Some(mut session) = Session::open(mesh, party, VICTIM).await else { return false };
-    let (card, token, key) = (description(subject).await, mesh.signing_token(party), gossip_key(mesh));
+    let (card, token, key) = (description(subject).await, mesh.credential(party), gossip_key(mesh));
     let (id, change) = (MemberId(mesh.member(VICTIM).1), KeyChange::Use(GossipKeyId::of(&key).0));
     let request = match name {
         "Hello" => SyncRequest::Hello(card),
@@ -165,7 +192,7 @@ pub(super) async fn can_gossip(mesh: &Mesh, party: Party, name: &str, subject: &
             // As if it had been carried out before.
             let old = Keyring::new(GossipKey::parse(&"cd".repeat(32)).expect("a key"));
             SyncRequest::Remove(
-                Removal::new(RemovedMachine::default(), &old, &key, Some(&token)),
+                Removal::new(RemovedMachine::default(), &old, &key, token.token()),
                 RemovalStep::Retire,
             )
         }
@@ -191,7 +218,9 @@ pub(super) async fn can_gossip(mesh: &Mesh, party: Party, name: &str, subject: &
 
 /// Whether a member of `subject` answers a question about `topic`.
 pub(super) async fn can_ask(mesh: &Mesh, party: Party, topic: &str, subject: &str) -> bool {
-    let Some(mut session) = Session::for_queries(mesh, party, subject).await else { return false };
+    if topic == "operators/relay" {
+        return can_relay(mesh, party).await;
+    }
     let head = json!({ "method": "GET", "target": "/", "headers": [["host", "shop"]] });
     let question = match topic {
         "observe/status" => Value::Null,
@@ -203,22 +232,61 @@ pub(super) async fn can_ask(mesh: &Mesh, party: Party, topic: &str, subject: &st
         "shared/standing" => json!({ "revision": 0, "wait_ms": 0 }),
         "shared/before-restore" => json!({ "after": null }),
         "shared/vote" => json!({ "entries": [], "changed": [] }),
+        "operators/keys" => json!("initial"),
         _ => json!({}),
-    }
-    .to_string();
-    let signature = sign_call(
-        &mesh.signing_token(party),
-        mesh.member(subject).1,
-        topic,
-        &question.clone().into(),
-        now_ms(),
-    );
+    };
+    ask(mesh, party, subject, topic, &question).await.is_some()
+}
+
+/// Whether the server carries out a change that the party has signed.
+async fn can_relay(mesh: &Mesh, party: Party) -> bool {
+    let Some(ticket) = ask(mesh, party, "mesh-server", "operators/relay", &json!("ticket")).await else {
+        return false;
+    };
+    let server_ticket = ticket.as_str().map(|ticket| format!("{ticket}@0"));
+    let challenge =
+        Challenge { ticket: "none".to_owned(), server_ticket, service: party.service().to_owned() };
+    let request = ("PUT", "/v1/kv", r#"{"key": "mesh-server/key", "value": "1"}"#);
+    let signed = SignedRequest::verify(&mesh.signature(party, &challenge, request)).expect("a signature");
+    relay(mesh, party, &Credential { operator: None, proof: Proof::Request(signed.into()) }, request).await
+        == Some(200)
+}
+
+/// Hands a request with the signature in `credential` to the server, and returns the status if that has looked at it.
+pub(super) async fn relay(
+    mesh: &Mesh,
+    party: Party,
+    credential: &Credential,
+    (method, target, body): (&str, &str, &str),
+) -> Option<u64> {
+    let Proof::Request(signed) = &credential.proof else { return None };
+    let body = outrigger::admin::base64::encode(body.as_bytes());
+    let request =
+        json!({ "signature": signed.text(), "method": method, "target": target, "body": body, "user": "a" });
+    ask(mesh, party, "mesh-server", "operators/relay", &json!({ "request": request })).await?["status"]
+        .as_u64()
+}
+
+/// The answer of the member of `subject`, unless it refuses; `null` if that is not JSON.
+pub(super) async fn ask(
+    mesh: &Mesh,
+    party: Party,
+    subject: &str,
+    topic: &str,
+    question: &Value,
+) -> Option<Value> {
+    let (mut session, question) = (Session::for_queries(mesh, party, subject).await?, question.to_string());
+    let signature =
+        sign_call(&mesh.credential(party), mesh.member(subject).1, topic, &question.clone().into(), now_ms());
     let signature = signature.as_ref().and_then(|value| value.to_str().ok());
     let body = match topic {
         "rate-limits" => outrigger::rate_limits::core::Report { round: 1, limits: [].into() }.encode(),
         _ => json!({ "question": question, "signature": signature }).to_string().into_bytes(),
     };
-    session.request(&SyncRequest::Query { topic: topic.to_owned(), body: body.into() }).await.is_some()
+    match session.request(&SyncRequest::Query { topic: topic.to_owned(), body: body.into() }).await? {
+        SyncReply::Answer(answer) => Some(serde_json::from_slice(&answer).unwrap_or_default()),
+        other => panic!("{other:?} is no answer"),
+    }
 }
 
 /// Whether the certificate authority serves `route` to the party, which asks for the identity of `subject`.

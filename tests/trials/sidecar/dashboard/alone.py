@@ -136,11 +136,11 @@ def admin_token() -> None:
         config = base_config(app)
         config["admin"]["token"] = token
         with Sidecar(config) as sidecar, dashboard(sidecar.admin, ("status of 401",)) as tab:
-            tab.enter("Admin token", "wrong ✓")
+            tab.enter("Login or admin token", "wrong ✓")
             tab.shows(tab.page.get_by_role("alert"), "does not accept")
             tab.inspect("token")
             check(len(tab.errors) == 2, "a rejected request is not repeated", tab.errors)
-            tab.enter("Admin token", token)
+            tab.enter("Login or admin token", token)
             tab.shows(tab.main, "All is well")
             tab.page.reload()
             tab.shows(tab.main, "All is well")

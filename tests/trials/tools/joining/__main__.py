@@ -57,7 +57,8 @@ def first_mesh(a: Machine, b: Machine, c: Machine) -> None:
     rejections = a.log.read_text().count("store write rejected")
     a.run("SUDO_USER=alice outrigger intentions allow batch --to web")
     history = a.run("outrigger state log")
-    check(" user/alice via " in history and " user/root via " in history, "the authors are users", history)
+    check(" user/alice as operator/initial via " in history and " user/root as operator/initial via " in history,
+          "the authors are users", history)
     check(a.log.read_text().count("store write rejected") == rejections, "the operator's write is not logged as rejected")
     check("  leader  " in b.run("outrigger raft status"), "a client shows the servers of the store")
     a.kill()

@@ -294,8 +294,8 @@ def pod_monitors() -> None:
 
 def dashboard() -> None:
     site.shop()
-    show_token, forward = blocks("observe/dashboard.md", "In Kubernetes")[0].splitlines()
-    token = {"authorization": f"Bearer {follow(show_token).strip()}"}
+    show_login, forward = blocks("observe/dashboard.md", "In Kubernetes")[0].splitlines()
+    token = {"authorization": f"Bearer {follow(show_login).split('#login=')[1].split()[0]}"}
     forwarder = subprocess.Popen(forward.split(), stdout=subprocess.DEVNULL)
     try:
         page = until(lambda: ask("127.0.0.1:15000", "/ui")[1], "the port is forwarded", 30)
@@ -304,7 +304,7 @@ def dashboard() -> None:
                     "a call is shown", 30), "  with the calls of pods")
         expect("prod/other", "http://api/", "403", "a request fails", 1)
         requests = ask("127.0.0.1:15000", "/v1/mesh/requests", headers=token)
-        check("other.prod" in requests[1], "  and the token shows it", requests)
+        check("other.prod" in requests[1], "  and the login shows it", requests)
     finally:
         end(forwarder)
 

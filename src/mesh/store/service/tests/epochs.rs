@@ -19,7 +19,7 @@ async fn a_client_returns_to_an_earlier_epoch_only_if_that_is_ahead_of_what_it_h
     let (peers, known) = watch::channel(server_in(later));
     let service = StoreService::open(ServiceParams {
         concerns: OwnershipRules::NONE,
-        operator: None,
+        operators: outrigger_identity::operators::Operators::default(),
         id: 3,
         node: "node".into(),
         cluster: "tests".into(),

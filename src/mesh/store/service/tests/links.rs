@@ -127,7 +127,7 @@ impl Far {
             };
             let service = StoreService::open(ServiceParams {
                 concerns: OwnershipRules::NONE,
-                operator: None,
+                operators: outrigger_identity::operators::Operators::default(),
                 id: id as u64 + 1,
                 node: "node".into(),
                 cluster: "tests".into(),

@@ -127,7 +127,7 @@ impl Servers {
         };
         let service = StoreService::open(ServiceParams {
             concerns: OwnershipRules::NONE,
-            operator: None,
+            operators: outrigger_identity::operators::Operators::default(),
             id,
             node: "node".into(),
             cluster: "tests".into(),

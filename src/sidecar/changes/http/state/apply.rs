@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use http::Request;
-use hyper::body::Incoming;
 
 use super::{
     Moment, bundle, entries,
@@ -16,6 +15,7 @@ use super::{
     rollout::{self, RolloutDecision, RolloutsByKey},
 };
 use crate::backend::SharedBackend;
+use outrigger_admin::body::Body;
 use outrigger_admin::{Problem, UnknownNames, response::AdminResponse};
 use outrigger_api::shared::{ApplyRequest, ChangeNote, SharedChange};
 use outrigger_store::Store;
@@ -28,7 +28,7 @@ const EXPECTED: &str = "{\"entries\": {\"routes/shop\": \"...\"}}, optionally wi
 pub(super) async fn handle(
     backend: &Arc<dyn SharedBackend>,
     store: &Store,
-    request: Request<Incoming>,
+    request: Request<Body>,
 ) -> Result<AdminResponse, Problem> {
     let describe = |body: &ApplyRequest| {
         body.owner.as_ref().map_or_else(|| "files".to_owned(), |owner| format!("files of {owner}"))

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use http::Request;
-use hyper::body::Incoming;
 use serde::de::DeserializeOwned;
 
 use super::{
@@ -17,7 +16,7 @@ use super::{
 use crate::backend::{SharedBackend, Silence, VoteResult};
 use outrigger_admin::{
     Problem, UnknownNames,
-    body::{parse, read_escaped_body},
+    body::{Body, parse, read_escaped_body},
     response::{self, AdminResponse},
 };
 use outrigger_api::shared::{ChangeNote, SharedChange, SharedRevert, Vote};
@@ -33,7 +32,7 @@ pub(super) type AuditedResponse = (Result<SharedChange, Problem>, String);
 pub(super) async fn handle<O: DeserializeOwned, F: Future<Output = Result<Proposal, Problem>>>(
     backend: &Arc<dyn SharedBackend>,
     store: &Store,
-    request: Request<Incoming>,
+    request: Request<Body>,
     expected: &str,
     describe: fn(&O) -> String,
     propose: impl FnOnce(O) -> F,

@@ -4,7 +4,6 @@
 use std::{collections::HashSet, sync::Arc};
 
 use http::Request;
-use hyper::body::Incoming;
 
 use super::{
     Entries, Moment, before_restore, bundle, entries, history,
@@ -15,6 +14,7 @@ use super::{
     rollout::RolloutsByKey,
 };
 use crate::backend::SharedBackend;
+use outrigger_admin::body::Body;
 use outrigger_admin::{Problem, UnknownNames, response::AdminResponse};
 use outrigger_api::shared::{ChangeNote, RevertRequest, SharedChange};
 use outrigger_store::Store;
@@ -27,7 +27,7 @@ const EXPECTED: &str = "{\"revision\": 17} or {\"before_restore\": true}, option
 pub(super) async fn handle(
     backend: &Arc<dyn SharedBackend>,
     store: &Store,
-    request: Request<Incoming>,
+    request: Request<Body>,
 ) -> Result<AdminResponse, Problem> {
     let describe = |body: &RevertRequest| match body.revision {
         Some(revision) => format!("to revision {revision}"),

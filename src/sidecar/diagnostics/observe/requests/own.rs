@@ -53,13 +53,18 @@ impl members::Question for Question {
 fn page(sidecar: &Sidecar, question: &Question, role: &Role) -> Result<Page, String> {
     let state = &sidecar.parts.state;
     let owner = match role {
+        Role::Member(Asker { request: Some(request), .. })
+            if !super::follows_from(question, request, sidecar) =>
+        {
+            return Err("the operator has asked for other requests".to_owned());
+        }
         Role::Member(Asker { is_operator: true, .. }) | Role::LocalOperator => TapOwner::Operator,
         Role::Local => TapOwner::Local,
         Role::Member(_) if state.running().bundle.admin.access.operator.is_none() => {
             return Err("it has no `admin.operator_token`".to_owned());
         }
         Role::Member(_) => {
-            return Err("this is not its operator token, or the clocks differ by over 5 minutes".to_owned());
+            return Err("it does not accept this operator, or the clocks differ by over 5 minutes".to_owned());
         }
     };
     let (journal, service) = (&state.journal, sidecar.service());

@@ -27,7 +27,7 @@ export function hasToken() {
 }
 
 /**
- * One token is enough, because that of the operator also opens the admin API.
+ * One token is enough, because a login also opens the admin API.
  * @param {string} token
  */
 export function setToken(token) {

@@ -1,4 +1,4 @@
-// Asks for the admin token or the operator token. A token is kept only after the sidecar has accepted it.
+// Asks for the admin token or a login. What is typed in is kept only after the sidecar has accepted it.
 
 import { ApiError, request, setToken } from "../core/api.js";
 import { h } from "../core/dom.js";
@@ -8,30 +8,43 @@ import { field, form } from "./forms.js";
 import { prose } from "./labels.js";
 import { empty, notice } from "./states.js";
 
+const LOGIN_MARK = "#login=";
 let problem = "";
-addEventListener("hashchange", () => (problem = ""));
+addEventListener("hashchange", () => {
+  problem = "";
+  if (takeLogin()) restartPolls();
+});
+takeLogin();
+
+/** Takes the login out of the address that `outrigger operators login` prints, so that no link to a view has it. */
+function takeLogin() {
+  if (!location.hash.startsWith(LOGIN_MARK)) return false;
+  setToken(location.hash.slice(LOGIN_MARK.length));
+  history.replaceState(null, "", "#/");
+  return true;
+}
 
 export function signIn() {
-  const hint = "Enter the value of `admin.token`, or the operator token. Only this tab keeps it.";
+  const hint = "Enter the login that `outrigger operators login` prints, or the value of `admin.token`. Only this tab keeps it.";
   return h(
     "div.card.sign-in",
     {},
     empty("lock", "This sidecar asks for a token", prose(hint)),
-    tokenForm("Admin token", (token) => request("/v1/status", { token })),
+    tokenForm("Login or admin token", (token) => request("/v1/status", { token })),
   );
 }
 
 export function operatorPrompt() {
   /** @param {string} token */
   const verify = async (token) => {
-    /** @type {Api.RequestList} */
-    const list = await request("/v1/mesh/requests?failed", { token });
-    if (list.local_only) throw new ApiError(403, "This is not the operator token.");
+    // The sidecar is not to see an operator's token that was pasted out of habit.
+    if (!token.startsWith("orl1.")) throw new ApiError(403, "This is not a login.");
+    await request("/v1/status", { token });
   };
   return notice(
     "info",
-    "You see only this sidecar's requests. Those of others need the operator token.",
-    tokenForm("Operator token", verify),
+    prose("You see only this sidecar's requests. For those of others, get a login with `outrigger operators login`."),
+    tokenForm("Login", verify),
   );
 }
 
@@ -41,7 +54,8 @@ export function operatorPrompt() {
  */
 function tokenForm(label, verify) {
   /** @param {Record<string, string>} values */
-  const submit = async ({ token }) => {
+  const submit = async (values) => {
+    const token = values.token.trim().split(LOGIN_MARK).pop() ?? "";
     try {
       await verify(token);
       problem = "";

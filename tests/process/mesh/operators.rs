@@ -1,0 +1,251 @@
+//! `outrigger operators`: named operators, their roles, their end, and the login for the dashboard.
+
+use std::fs;
+
+use crate::support::{
+    eventually,
+    machine::{Machine, Outcome, request},
+    sidecar::Directory,
+};
+
+/// Somebody with a token, who works on any machine.
+pub(super) struct Person {
+    desk: Machine,
+    pub(super) key: String,
+}
+
+impl Person {
+    pub(super) async fn new() -> Self {
+        let desk = Machine::empty("desk");
+        let printed = desk.succeed(&["token", "new"]).await;
+        let key = printed.split(' ').find(|word| word.starts_with("ed25519:")).expect("a key").to_owned();
+        Self { desk, key }
+    }
+
+    /// One whom the operator on `server` has added with these options.
+    pub(super) async fn added(server: &Machine, name: &str, options: &[&str]) -> Self {
+        let person = Self::new().await;
+        server.succeed(&[&["operators", "add", name, &person.key], options].concat()).await;
+        person
+    }
+
+    pub(super) fn token(&self) -> String {
+        self.desk.read("outrigger/token").trim().to_owned()
+    }
+
+    /// Runs a command at the sidecar of `machine`, without the files of that machine.
+    async fn run(&self, machine: &Machine, arguments: &[&str]) -> Outcome {
+        let (admin, file) = (machine.address(15000).to_string(), self.desk.path("outrigger/token"));
+        self.desk
+            .run(&[arguments, &["-a", &admin, "--token-file", &file.display().to_string()]].concat())
+            .await
+    }
+
+    async fn succeed(&self, machine: &Machine, arguments: &[&str]) -> String {
+        let outcome = self.run(machine, arguments).await;
+        assert_eq!(outcome.code, 0, "{arguments:?} at {}: {}", machine.node, outcome.text);
+        outcome.text
+    }
+
+    /// Waits until `machine` refuses the signature and the token itself, and says `why`.
+    async fn until_refused(&self, machine: &Machine, why: &str) {
+        eventually(&format!("{} says `{why}`", machine.node), async || {
+            let outcome = self.run(machine, &["status"]).await;
+            (outcome.code == 6 && outcome.text.contains(why)).then_some(())
+        })
+        .await;
+        assert_eq!(status(machine, &self.token(), "POST /v1/drain").await, 401);
+    }
+}
+
+async fn status(machine: &Machine, token: &str, line: &str) -> u16 {
+    request(machine.address(15000), None, line, &format!("authorization: Bearer {token}\r\n"), "")
+        .await
+        .status
+}
+
+fn assert_outcome(outcome: &Outcome, code: i32, text: &str) {
+    assert!(outcome.code == code && outcome.text.contains(text), "expected {code} and `{text}`: {outcome:?}");
+}
+
+const ADMIN: &[&str] = &["--role", "admin"];
+
+#[tokio::test]
+async fn an_ended_operator_is_refused_by_absent_members_and_after_a_restore() {
+    let (safe, mut server) = (Directory::new(), Machine::init("s1", &[]).await);
+    let mut informed = server.admit(&["web"], "informed", &[]).await;
+    let cut_off = server.admit(&["web"], "cut-off", &[]).await;
+    let mut off = server.admit(&["shop"], "off", &[]).await;
+    for machine in [&server, &informed, &cut_off, &off] {
+        machine.until_members(&["cut-off", "informed", "off", "s1"]).await;
+    }
+    let ada = Person::added(&server, "ada", ADMIN).await;
+    for machine in [&server, &informed, &cut_off, &off] {
+        ada.succeed(machine, &["kv", "put", "outrigger/machines/nobody", "{}"]).await;
+    }
+    for machine in [&server, &off] {
+        let knows =
+            async || machine.read("mesh/members").contains(&cut_off.address(7946).to_string()).then_some(());
+        eventually("it remembers the others", knows).await;
+    }
+    let backup = safe.0.join("backup").display().to_string();
+    server.succeed(&["raft", "snapshot", "save", &backup]).await;
+
+    off.stop("TERM").await;
+    cut_off.signal("STOP");
+    let ended = server.run(&["operators", "end", "ada"]).await;
+    assert_outcome(&ended, 8, "not enforced by cut-off");
+    assert!(
+        ended.text.contains("enforced by 2 sidecars") && ended.text.contains("they return: off"),
+        "{ended:?}"
+    );
+    ada.until_refused(&informed, "`ada` was ended").await;
+
+    // Neither of the two meets a server, and the second meets only the first.
+    server.stop("KILL").await;
+    cut_off.signal("CONT");
+    ada.until_refused(&cut_off, "`ada` was ended").await;
+    informed.stop("KILL").await;
+    off.launch().await;
+    ada.until_refused(&off, "`ada` was ended").await;
+
+    fs::remove_dir_all(server.path("")).unwrap();
+    server.succeed(&["raft", "snapshot", "restore", &backup]).await;
+    assert_eq!(
+        server.read("identity/trust.json").matches("the operator ada ").count(),
+        1,
+        "the backup has no end"
+    );
+    server.launch().await;
+    informed.launch().await;
+    ada.until_refused(&server, "`ada` was ended").await;
+    // The restored server signs a new version, and all members take it.
+    let bob = Person::new().await;
+    let add = ["operators", "add", "bob", &bob.key];
+    eventually("all know another operator", async || (server.run(&add).await.code == 0).then_some(())).await;
+    for machine in [&server, &informed, &cut_off, &off] {
+        assert_outcome(&ada.run(machine, &["status"]).await, 6, "`ada` was ended");
+    }
+    assert_outcome(&server.run(&["operators", "add", "ada", &ada.key]).await, 7, "is or was that of `ada`");
+}
+
+#[tokio::test]
+async fn a_named_operator_does_on_a_member_what_the_first_token_does() {
+    let server = Machine::init("s1", &["--restrict-admin"]).await;
+    let web = server.admit(&["web"], "web-1", &["--restrict-admin"]).await;
+    let shop = server.admit(&["shop"], "shop-1", &["--restrict-admin"]).await;
+    for machine in [&server, &web] {
+        machine.until_members(&["s1", "shop-1", "web-1"]).await;
+    }
+    let ada = Person::added(&server, "ada", ADMIN).await;
+    ada.succeed(&web, &["intentions", "allow", "web", "--to", "shop"]).await;
+    let log = web.succeed(&["state", "log"]).await;
+    assert!(log.contains("operator/ada via node/s1"), "{log}");
+    for machine in [&web, &server] {
+        eventually("the audit log names the operator", async || {
+            machine.log().contains("operator/ada").then_some(())
+        })
+        .await;
+    }
+    let key = web.path("new.key").display().to_string();
+    web.succeed(&["keyring", "generate", "--out", &key]).await;
+    ada.succeed(&web, &["keyring", "install", "--file", &key]).await;
+    let requests = ada.succeed(&web, &["tap", "--recent"]).await;
+    assert_eq!(requests, "no failed or slow request matches");
+
+    let rae = Person::new().await;
+    ada.succeed(&web, &["operators", "add", "rae", &rae.key]).await;
+    assert_eq!(rae.succeed(&web, &["tap", "--recent"]).await, requests);
+    assert_eq!(rae.run(&web, &["kv", "get", "shop/secret"]).await.code, 6);
+    assert_outcome(&rae.run(&web, &["drain"]).await, 6, "`rae` is a reader");
+    assert_outcome(&rae.run(&server, &["operators", "end", "ada"]).await, 6, "`rae` is a reader");
+    let removed = ada.succeed(&server, &["members", "remove", "shop-1"]).await;
+    assert!(removed.contains("2 members forgot it"), "{removed}");
+    assert!(!web.log().contains("change of the gossip keyring rejected"));
+    drop(shop);
+}
+
+#[tokio::test]
+async fn the_first_token_ends_like_any_other_and_root_can_always_add_an_operator() {
+    let mut server = Machine::init("s1", &[]).await;
+    let web = server.admit(&["web"], "web-1", &[]).await;
+    server.until_members(&["s1", "web-1"]).await;
+    let token = server.read("operator.token").trim().to_owned();
+    let _reader = Person::added(&server, "rae", &[]).await;
+    assert_outcome(&server.run(&["operators", "end", "initial"]).await, 7, "the last operator");
+    assert_outcome(&server.run(&["operators", "end", "nobody"]).await, 5, "no operator has the name");
+    let mistake = server.run(&["operators", "add", "eve", &token]).await;
+    assert!(mistake.code == 2 && !mistake.text.contains(&token), "{mistake:?}");
+    let ada = Person::added(&server, "ada", &["--role", "admin", "--ttl", "5s"]).await;
+    ada.succeed(&server, &["operators", "end", "initial"]).await;
+    for machine in [&server, &web] {
+        assert_eq!(status(machine, &token, "GET /v1/status").await, 401);
+        ada.until_refused(machine, "`ada` has expired").await;
+    }
+    server.stop("TERM").await;
+    server.start().await;
+    server.until_members(&["s1", "web-1"]).await;
+    // The ended token is still in its file. It neither opens the mesh, nor keeps root from what root may do.
+    assert_outcome(
+        &server.run(&["intentions", "deny", "eve", "--to", "web"]).await,
+        6,
+        "`initial` was ended",
+    );
+    server.succeed(&["kv", "put", "colour", "red"]).await;
+    let bob = Person::new().await;
+    assert_eq!(web.run(&["operators", "add", "bob", &bob.key]).await.code, 6);
+    assert_eq!(bob.run(&server, &["operators", "add", "bob", &bob.key]).await.code, 6);
+    let forged = format!(
+        r#"{{"add": {{"name": "bob", "role": "admin", "key": "{}", "root_signature": "AAAA"}}}}"#,
+        bob.key
+    );
+    assert_eq!(server.admin("POST", "/v1/operators", &forged).await.status, 403);
+    server.succeed(&["operators", "add", "bob", &bob.key, "--role", "admin"]).await;
+    bob.succeed(&server, &["intentions", "deny", "eve", "--to", "web"]).await;
+    let listed = web.succeed(&["operators", "ls"]).await;
+    for row in ["ada admin expired", "bob admin active", "initial admin ended", "rae reader active"] {
+        assert!(listed.contains(row), "{listed}");
+    }
+}
+
+#[tokio::test]
+async fn a_login_shows_the_dashboard_at_one_service_until_its_operator_is_ended() {
+    let server = Machine::init("s1", &[]).await;
+    let web = server.admit(&["web"], "web-1", &[]).await;
+    for machine in [&server, &web] {
+        machine.until_members(&["s1", "web-1"]).await;
+    }
+    let ada = Person::added(&server, "ada", ADMIN).await;
+    assert_outcome(&web.run(&["operators", "login"]).await, 6, "needs the token of an operator");
+    assert!(server.succeed(&["operators", "login"]).await.contains("as `initial`"));
+    let printed = ada.succeed(&web, &["operators", "login"]).await;
+    let start = format!("http://{}/ui#login=", web.address(15000));
+    let login = printed.strip_prefix(&start).and_then(|rest| rest.split(' ').next()).expect("a URL");
+    let fields = format!("authorization: Bearer {login}\r\n");
+    let requests = request(web.address(15000), None, "GET /v1/mesh/requests", &fields, "").await.text();
+    assert!(
+        requests.contains(r#""local_only":false"#) && requests.contains(r#""unanswered":[]"#),
+        "{requests}"
+    );
+    assert_eq!(status(&web, login, "GET /v1/state/log").await, 200);
+    for line in
+        ["GET /v1/kv", "GET /v1/config", "GET /v1/raft/snapshot", "POST /v1/drain", "POST /v1/operators"]
+    {
+        assert_eq!(status(&web, login, line).await, 403, "{line}");
+    }
+    assert_eq!(status(&server, login, "GET /v1/status").await, 401);
+    server.succeed(&["operators", "end", "ada"]).await;
+    assert_eq!(status(&web, login, "GET /v1/status").await, 401);
+}
+
+#[tokio::test]
+async fn an_admin_token_that_looks_like_an_operators_signs_but_makes_no_operator() {
+    let (mut server, holder) = (Machine::init("s1", &[]).await, Person::new().await);
+    server.stop("TERM").await;
+    server.edit(|text| text.replace("\nadmin:\n", &format!("\nadmin:\n  token: \"{}\"\n", holder.token())));
+    server.start().await;
+    holder.succeed(&server, &["kv", "put", "colour", "red"]).await;
+    assert_eq!(holder.run(&server, &["kv", "put", "outrigger/machines/nobody", "{}"]).await.code, 6);
+    assert_outcome(&Person::new().await.run(&server, &["members"]).await, 6, "invalid token");
+    server.succeed(&["kv", "put", "outrigger/machines/nobody", "{}"]).await;
+}
