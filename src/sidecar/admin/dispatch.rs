@@ -146,7 +146,11 @@ async fn handle_signed(
     }
     let result = call_handler(context, client, handler, request()).await;
     let response = result.unwrap_or_else(|problem| problem.to_response());
-    Ok(if is_for_server && client.may_change() { signed::explain_denial(response) } else { response })
+    Ok(if is_for_server && client.may_change() {
+        signed::explain_denial(context, response).await
+    } else {
+        response
+    })
 }
 
 async fn call_handler(

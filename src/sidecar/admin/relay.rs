@@ -16,7 +16,7 @@ use super::{
     relay_messages::{Answer, Question, Relayed},
     response::{self, AdminResponse, Author},
 };
-use outrigger_membership::{Member, MemberState};
+use outrigger_membership::Member;
 use outrigger_process::{calls::MemberCalls, queries::RELAY_METHOD};
 use outrigger_rt::clock;
 use outrigger_store::{EmbeddedStore, Replicated as _, Role, Store};
@@ -106,7 +106,7 @@ impl Servers {
     fn candidates(&self, store: &EmbeddedStore) -> Vec<Arc<Member>> {
         let view = self.calls.view();
         let is_server = |member: &&Arc<Member>| {
-            let facts = member.facts.as_ref().filter(|_| member.state == MemberState::Alive);
+            let facts = member.facts.as_ref().filter(|_| member.state.is_live());
             facts.is_some_and(|facts| {
                 facts.store.as_ref().is_some_and(|role| role.is_server)
                     && facts.knows_release_0_6()
@@ -136,7 +136,7 @@ fn encode(question: &Question) -> Bytes {
     serde_json::to_vec(question).unwrap_or_default().into()
 }
 
-/// Two rounds must leave time within the five seconds that a command waits.
+/// Two rounds must fit into the five seconds that a command waits.
 const TICKET_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Longer than any change takes with its votes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);

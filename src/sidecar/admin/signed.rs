@@ -66,7 +66,7 @@ pub(super) async fn accept(
 }
 
 /// Adds the likely cause if the store has refused a change although this sidecar has verified its operator.
-pub(super) fn explain_denial(response: AdminResponse) -> AdminResponse {
+pub(super) async fn explain_denial(context: &Context, response: AdminResponse) -> AdminResponse {
     let detail =
         response.extensions().get::<Detail>().filter(|detail| detail.0.contains("the operator token"));
     let Some(Detail(detail)) = detail.filter(|_| response.status() == StatusCode::FORBIDDEN) else {
@@ -74,7 +74,14 @@ pub(super) fn explain_denial(response: AdminResponse) -> AdminResponse {
     };
     let cause = "the servers have not accepted the operator's signature. Those of release 0.5 take only the token of `initial`, \
                  and only with --send-token";
-    let mut explained = Problem::new(StatusCode::FORBIDDEN, format!("{cause}: {detail}")).to_response();
+    let problem = if context.handlers.server_ticket.run(()).await.is_ok_and(|ticket| ticket.is_some()) {
+        let detail =
+            "no server answered when the request was signed, and nothing has changed; repeat the command";
+        Problem::new(StatusCode::SERVICE_UNAVAILABLE, detail)
+    } else {
+        Problem::new(StatusCode::FORBIDDEN, format!("{cause}: {detail}"))
+    };
+    let mut explained = problem.to_response();
     explained.extensions_mut().extend(response.extensions().clone());
     explained
 }

@@ -380,12 +380,18 @@ impl AdminArgs {
         max_bytes: u64,
     ) -> Result<(AdminAddress, Response<Bytes>), AdminError> {
         let addr = self.admin.clone().unwrap_or_else(default_address);
-        let deadline = clock::now().after(self.timeout);
-        let mut authorizer =
-            Authorizer { addr: &addr, request, deadline, sends_token: self.send_token, first: None };
+        // Anew for each exchange. A challenge may wait for a server, and must leave the request time for the store's answer.
+        let deadline = || clock::now().after(self.timeout);
+        let mut authorizer = Authorizer {
+            addr: &addr,
+            request,
+            timeout: self.timeout,
+            sends_token: self.send_token,
+            first: None,
+        };
         let mut send = |token: Option<&Token>| {
             let authorization = token.map(|token| authorizer.authorize(token)).transpose()?;
-            exchange(&addr, request, authorization.as_ref(), deadline, max_bytes)
+            exchange(&addr, request, authorization.as_ref(), deadline(), max_bytes)
         };
         let chosen = self.token_file.clone().filter(|file| !file.as_os_str().is_empty());
         let response = match chosen {
@@ -404,7 +410,7 @@ impl AdminArgs {
                 let files: Vec<PathBuf> = chosen.iter().cloned().chain(others).collect();
                 let is_readable = files.first().is_some_and(|file| read_token(file).is_ok());
                 let is_wanted =
-                    chosen.is_some() || (is_readable && wants_token(&addr, request.method, deadline)?);
+                    chosen.is_some() || (is_readable && wants_token(&addr, request.method, deadline())?);
                 try_default_tokens(files, is_wanted, send)
             }
         };

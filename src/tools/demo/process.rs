@@ -33,6 +33,7 @@ pub fn isolate(command: &mut std::process::Command) -> &mut std::process::Comman
         "OUTRIGGER_WORKERS",
         "OUTRIGGER_ADMIN",
         "OUTRIGGER_TOKEN_FILE",
+        "OUTRIGGER_SEND_TOKEN",
         "OUTRIGGER_SETTINGS",
         "NOTIFY_SOCKET",
     ];

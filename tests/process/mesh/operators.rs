@@ -202,6 +202,16 @@ async fn the_first_token_ends_like_any_other_and_root_can_always_add_an_operator
     assert_eq!(server.admin("POST", "/v1/operators", &forged).await.status, 403);
     server.succeed(&["operators", "add", "bob", &bob.key, "--role", "admin"]).await;
     bob.succeed(&server, &["intentions", "deny", "eve", "--to", "web"]).await;
+    // The steps of the production guide for a backup job.
+    let (file, safe) = (server.path("operator.token").display().to_string(), Directory::new());
+    let save = ["raft", "snapshot", "save", &safe.0.join("backup").display().to_string()].map(str::to_owned);
+    let save = save.each_ref().map(String::as_str);
+    assert_outcome(&server.run(&save).await, 6, "`initial` was ended");
+    fs::remove_file(&file).unwrap();
+    let printed = server.succeed(&["token", "new", "--token-file", &file]).await;
+    let key = printed.split('"').nth(1).expect("a key");
+    server.succeed(&["operators", "add", "backup", key, "--role", "admin"]).await;
+    server.succeed(&save).await;
     let listed = web.succeed(&["operators", "ls"]).await;
     for row in ["ada admin expired", "bob admin active", "initial admin ended", "rae reader active"] {
         assert!(listed.contains(row), "{listed}");
@@ -248,4 +258,23 @@ async fn an_admin_token_that_looks_like_an_operators_signs_but_makes_no_operator
     assert_eq!(holder.run(&server, &["kv", "put", "outrigger/machines/nobody", "{}"]).await.code, 6);
     assert_outcome(&Person::new().await.run(&server, &["members"]).await, 6, "invalid token");
     server.succeed(&["kv", "put", "outrigger/machines/nobody", "{}"]).await;
+}
+
+#[tokio::test]
+async fn a_server_that_does_not_lead_acts_for_an_operator_too() {
+    let leader = Machine::init("s1", &[]).await;
+    let other = leader.admit(&["--server"], "s2", &[]).await;
+    leader.until_members(&["s1", "s2"]).await;
+    let ada = Person::added(&leader, "ada", ADMIN).await;
+    let deny = ["intentions", "deny", "eve", "--to", "web", "--wait", "0s"];
+    eventually("s2 has its replica", async || {
+        let status = other.json("/v1/raft").await;
+        (status["role"] == "standby" || status["role"] == "voter").then_some(())
+    })
+    .await;
+    ada.succeed(&other, &deny).await;
+    let log = other.succeed(&["state", "log"]).await;
+    assert!(log.contains("operator/ada via node/s2"), "{log}");
+    ada.succeed(&other, &["operators", "end", "initial"]).await;
+    assert_outcome(&leader.run(&["keyring", "use", "00000000"]).await, 6, "`initial` was ended");
 }

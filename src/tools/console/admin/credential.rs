@@ -1,7 +1,7 @@
 //! Turns a token into the `Authorization` of one request. An operator's token signs the request, and is sent only if the user
 //! asks for that (ADR 0092). No answer of a sidecar changes this, since the sidecar may be the attacker.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use super::{
     AdminAddress, AdminError, MAX_RESPONSE,
@@ -9,7 +9,7 @@ use super::{
 };
 use outrigger_rt::clock;
 use outrigger_types::{
-    Mono, OperatorKey,
+    OperatorKey,
     operator::{CHALLENGE, Challenge, RequestContent, SIGNATURE_SCHEME, SignedRequest},
 };
 
@@ -25,7 +25,7 @@ pub(super) struct Token {
 pub(super) struct Authorizer<'a> {
     pub(super) addr: &'a AdminAddress,
     pub(super) request: &'a AdminRequest<'a>,
-    pub(super) deadline: Mono,
+    pub(super) timeout: Duration,
     /// Whether the user has allowed to send an operator's token.
     pub(super) sends_token: bool,
     /// The first challenge. All attempts have its server's ticket, so that the server carries out one of them at most.
@@ -50,8 +50,13 @@ impl Authorizer<'_> {
         let AdminRequest { method, path, body, idempotency_key, .. } = self.request;
         let unsigned = || AdminError::Unsigned(self.addr.to_string());
         let next = format!("{method} {}", path.split('?').next().unwrap_or_default());
-        let response =
-            exchange(self.addr, &AdminRequest::probe(Some(&next)), None, self.deadline, MAX_RESPONSE)?;
+        let response = exchange(
+            self.addr,
+            &AdminRequest::probe(Some(&next)),
+            None,
+            clock::now().after(self.timeout),
+            MAX_RESPONSE,
+        )?;
         // A listener without a free connection has not read the request.
         if response.status() == 503 && response.body().is_empty() {
             return Err(AdminError::Rejected(503, "it has too many connections".to_owned()));

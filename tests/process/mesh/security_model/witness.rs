@@ -163,6 +163,14 @@ async fn a_signed_change_is_carried_out_once_and_only_as_it_is() {
     assert!(!left.contains("machines/one") && !left.contains("machines/two"), "{left}");
     assert_eq!(relay(&capture(&mesh, CHANGE).await).await, Some(200));
 
+    // As if the server had been away when the command asked for its challenge.
+    let without_server = |response: String| {
+        let ticket = response.split(' ').find(|word| word.contains('@')).map(str::to_owned);
+        ticket.map_or_else(|| response.clone(), |ticket| response.replace(&ticket, "-"))
+    };
+    let seen = intercept(&mesh, CHANGE, without_server).await.0.expect("a signed request");
+    assert_eq!(seen.send(&mesh, "web").await, 503);
+
     let mark = mesh.operate("GET /v1/keyring", &Value::Null).await["items"][0]["mark"].take();
     mesh.let_members_show(
         capture(&mesh, &["keyring", "use", mark.as_str().expect("a mark")]).await.credential(),
