@@ -80,6 +80,7 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.CLUSTERS, "true_causes", limit_seconds=900),
         Entry(Lane.OTHERS, "rotation"),
         Entry(Lane.CLUSTERS, "identity"),
+        Entry(Lane.CLUSTERS, "history"),
         Entry(Lane.CLUSTERS, "joining --timed", limit_seconds=1200),
         quick(Lane.CLUSTERS, "membership"),
         Entry(Lane.ALONE, "rate_limits"),

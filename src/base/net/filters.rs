@@ -9,8 +9,9 @@ use super::netlink::{
 };
 use outrigger_types::preserve_source::{ARRIVAL_PRIORITIES, Arrivals};
 
-/// The types of packets, as in Ethernet.
+/// The type of IPv4 packets, as in Ethernet.
 pub const IPV4: u16 = 0x0800;
+/// That of IPv6.
 pub const IPV6: u16 = 0x86dd;
 
 // From linux/rtnetlink.h, linux/pkt_sched.h, linux/pkt_cls.h and linux/tc_act/tc_mirred.h.
@@ -47,14 +48,18 @@ const MIRRED_INTERFACE_AT: usize = 24;
 pub struct Word {
     /// From the start of the IP header; a multiple of 4.
     pub at: u32,
+    /// The bits that count.
     pub mask: u32,
+    /// What they must be.
     pub value: u32,
 }
 
 /// A filter that the kernel has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Listed {
+    /// Filters with a lower one come first.
     pub priority: u16,
+    /// As given to [`add`].
     pub handle: u8,
     /// The index of the interface for which it was made. `None` for the table that holds the filters of a priority.
     pub class: Option<u32>,

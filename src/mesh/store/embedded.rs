@@ -139,6 +139,8 @@ pub(super) struct StoreInner {
     pub(super) admission: Admission,
     /// Long history of such entries. `None` on a node without a replica.
     pub(super) history: Option<Arc<HistoryStore>>,
+    /// Where its events wait. `None` on a node without a replica or a disk.
+    pub(super) events_dir: Option<std::path::PathBuf>,
     /// How this server treats the pods of a Kubernetes cluster.
     pub(super) pod_rules: OnceLock<Arc<PodRules>>,
     pub(super) hints: ServerHints,

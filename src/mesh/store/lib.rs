@@ -17,6 +17,7 @@ mod epoch_choice;
 mod error;
 mod etcd;
 mod etcd_service;
+pub mod events;
 mod fence;
 mod files;
 mod freshness;

@@ -14,6 +14,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use self::shares::Shares;
 use super::{
     Command, Key, Kv, LeaseId, Lifetime, Operation, Outcome, Peers, Request, Transaction, Versioned,
+    events::EVENTS_PREFIX,
     protocol::StoreReply,
     raft::{LeadershipCheck, Node},
     records::{OPERATOR_TOKEN_HINT, RecordAccess, Requester},
@@ -31,7 +32,7 @@ use outrigger_store_core::{
 };
 use outrigger_types::SpiffeId;
 
-/// The client on whose behalf a sidecar writes the copy of its certificate authority. No client of the admin API has
+/// The client on whose behalf a sidecar writes the copy of its certificate authority, and its events. No client of the admin API has
 /// this name.
 pub const AUTHORITY_AUTHOR: &str = "authority";
 
@@ -248,7 +249,8 @@ impl Owners {
             node.has_replica(writer.node)
                 || writer.caller.and_then(SpiffeId::service).is_some_and(|service| is_recorded(service, node))
         };
-        if writer.is_operator
+        // Not even an operator may write events in the name of a server.
+        if (writer.is_operator && !is_by_authority(command))
             || (is_by_authority(command) && writes_only_for_authority(command) && is_server())
         {
             return Ok(turn);
@@ -499,9 +501,9 @@ fn refuse_lease(kv: &Kv, command: &Command, requester: &Requester) -> Option<Str
 fn writes_only_for_authority(command: &Command) -> bool {
     let Request::Transact(Transaction { then, otherwise, .. }) = &command.request else { return false };
     then.iter().chain(otherwise).all(|operation| match operation {
-        Operation::Put { key, .. } => {
-            [ca::RECORDS_PREFIX, SERVICES_PREFIX].iter().any(|prefix| key.as_str().starts_with(prefix))
-        }
+        Operation::Put { key, .. } => [ca::RECORDS_PREFIX, SERVICES_PREFIX, EVENTS_PREFIX]
+            .iter()
+            .any(|prefix| key.as_str().starts_with(prefix)),
         Operation::Delete(key) => key.as_str().starts_with(ca::RECORDS_PREFIX),
         Operation::Get(_) | Operation::DeletePrefix(_) => false,
     })

@@ -140,6 +140,7 @@ impl StoreService {
             permissions: permissions.clone(),
             admission: Admission::default(),
             history: is_server.then(|| Arc::new(HistoryStore::new(concerns.history_prefixes))),
+            events_dir: params.data_dir.clone().filter(|_| is_server),
             pod_rules: OnceLock::new(),
             hints: ServerHints::default(),
         });

@@ -150,7 +150,7 @@ pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 52] = [
         READ,
         "differences between two revisions, with authors; ?from=&to=",
     ),
-    ("/v1/state/log", Change(State(Log)), READ, "latest changes; ?limit="),
+    ("/v1/state/log", Change(State(Log)), READ, "latest changes; ?limit=&after="),
     (
         "/v1/state/sidecars",
         Change(State(Sidecars)),

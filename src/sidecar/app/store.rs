@@ -147,6 +147,10 @@ pub(super) fn start(opened: OpenedStore, process: &mut Process) -> (Store, Optio
                 let reporting = report_quorum_metrics(quorum.clone(), peer_sync.metrics.clone());
                 tasks.spawn_on(heart, "quorum metrics", run_until(drain.watch(), Phase::Stopped, reporting));
             }
+            if facts.role.is_server {
+                let delivering = deliver_events(store.clone(), &state.running().bundle);
+                tasks.spawn("events", run_until(drain.watch(), Phase::Stopped, delivering));
+            }
             let peer_sync = run_until(drain.watch(), Phase::Stopped, peer_sync.run(Arc::clone(state)));
             tasks.spawn_on(heart, "store peers", peer_sync);
             tasks.spawn_on(heart, "store", service.run(drain.watch()));
@@ -158,6 +162,17 @@ pub(super) fn start(opened: OpenedStore, process: &mut Process) -> (Store, Optio
             (store, None)
         }
     }
+}
+
+/// Writes to the history what this server and the commands on its files have done.
+fn deliver_events(store: Store, bundle: &Config) -> impl Future<Output = ()> + use<> {
+    let of_store = bundle.store.as_ref().and_then(|store| store.data_dir.clone());
+    let of_authority = bundle.hosted_authority().map(|hosted| hosted.dir.clone());
+    outrigger_store::events::deliver(
+        store,
+        bundle.node().to_string(),
+        of_store.into_iter().chain(of_authority).collect(),
+    )
 }
 
 /// Updates the metrics of the leaderless keyspaces whenever their status changes. Never returns.

@@ -21,12 +21,12 @@ use outrigger_authority::{
 use outrigger_config::KubernetesParams;
 use outrigger_identity::{
     HostedAuthority, MeshTls,
-    ca::{Authority, Candidate, MasterKey, NameClash, NodeName, ReplicaNote},
+    ca::{Admitted, Authority, Candidate, Leaf, MasterKey, NameClash, NodeName, ReplicaNote, TokenId},
 };
 use outrigger_membership::Handle;
 use outrigger_process::state::{Process, ProcessState};
 use outrigger_rt::{Phase, clock};
-use outrigger_store::{EmbeddedStore, Store};
+use outrigger_store::{EmbeddedStore, Store, events::Action};
 use outrigger_telemetry::metrics::CaCopyMetrics;
 use outrigger_trust::{Signed, Trust};
 use outrigger_types::{Mono, error_chain};
@@ -103,6 +103,7 @@ impl Hosted {
             authority,
             location,
             replica,
+            history: store.cloned(),
             tasks,
             signer: signer.clone(),
             members,
@@ -121,6 +122,8 @@ struct AuthorityTask {
     authority: Arc<Authority>,
     location: HostedAuthority,
     replica: Option<Replica>,
+    /// The store, also if the authority is not replicated.
+    history: Option<Store>,
     tasks: Option<Arc<Tasks>>,
     signer: Signer,
     members: Option<Handle>,
@@ -185,6 +188,7 @@ impl AuthorityTask {
             let succession = Succession { authority: &self.authority, members, trust: self.signer.trust() };
             succession.check(&mut candidate).await?;
         }
+        let token = candidate.token.id();
         let admitted = match &mut self.replica {
             Some(replica) => replica.admit(&candidate).await?,
             None => {
@@ -199,11 +203,25 @@ impl AuthorityTask {
                 "a new machine has got the name of one that does not run; the earlier one is banned"
             );
         }
+        if !admitted.is_repeated {
+            self.record_join(token, &admitted).await;
+        }
         let parts = if admitted.is_server { self.parts().await? } else { None };
         let record = self.current_record().await;
         let welcome =
             mesh.map(|mesh| mesh.welcome(&admitted.signed, &self.servers(), parts, self.store(), record));
         Ok((admitted.signed, welcome))
+    }
+
+    async fn record_join(&self, token: TokenId, Admitted { signed, is_server, revoked, .. }: &Admitted) {
+        let Some(store) = &self.history else { return };
+        let Leaf { identity, node, serial, .. } = &signed.leaf;
+        let service = identity.service().unwrap_or_default();
+        let role = if *is_server { "a server" } else { "an instance" };
+        let earlier = if revoked.is_empty() { "" } else { "; the earlier machine of this name is banned" };
+        let key = format!("members/{}", node.as_ref().map_or(service, NodeName::as_str));
+        let detail = format!("{role} of `{service}`, with certificate {serial}{earlier}");
+        store.on_behalf_of(&format!("invitation/{token}")).record(Action::Joined, &key, &detail).await;
     }
 
     async fn answer_pods(&mut self, batch: Vec<(PodOrder, oneshot::Sender<Decision>)>) {

@@ -14,11 +14,11 @@ use crate::{
     },
 };
 use outrigger_config::{CanaryTarget, Record, RecordKind, is_name};
-use outrigger_store::{EntryChange, EntryScope, OwnershipRules, Requirement, Subject};
+use outrigger_store::{EntryChange, EntryScope, OwnershipRules, Requirement, Subject, events::EVENTS_PREFIX};
 
 /// Ownership rules for all shared entries.
 pub const OWNERSHIP_RULES: OwnershipRules = OwnershipRules {
-    prefixes: HISTORY_PREFIXES.split_at(HISTORY_PREFIXES.len() - 2).0,
+    prefixes: HISTORY_PREFIXES.split_at(HISTORY_PREFIXES.len() - 3).0,
     history_prefixes: &HISTORY_PREFIXES,
     classify: scope_of,
     classify_change: requirements,
@@ -39,9 +39,9 @@ pub const KUBERNETES_OWNERSHIP_RULES: OwnershipRules = OwnershipRules {
     ..OWNERSHIP_RULES
 };
 
-/// Key prefixes of entries with a long history. The last two are among Outrigger's own keys: notes about changes, which
-/// every sidecar may write, and the entries for tasks, which only the operator may.
-const HISTORY_PREFIXES: [&str; 8] = [
+/// Key prefixes of entries with a long history. The last three are among Outrigger's own keys: notes about changes, which
+/// every sidecar may write, the entries for tasks, which only an operator may, and the events of the servers.
+const HISTORY_PREFIXES: [&str; 9] = [
     RecordKind::Intention.prefix(),
     RecordKind::Route.prefix(),
     RecordKind::Policy.prefix(),
@@ -50,6 +50,7 @@ const HISTORY_PREFIXES: [&str; 8] = [
     ROLLOUTS,
     BUNDLE_KEY,
     RecordKind::Task.prefix(),
+    EVENTS_PREFIX,
 ];
 
 /// Opens the keys below `outrigger/` that `apply` writes.

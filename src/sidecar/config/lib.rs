@@ -117,8 +117,13 @@ impl Config {
 
     /// Returns where this sidecar's certificate authority listens, if it has one.
     pub fn authority_address(&self) -> Option<std::net::SocketAddr> {
+        self.hosted_authority().map(|hosted| hosted.address)
+    }
+
+    /// The certificate authority that this sidecar runs.
+    pub fn hosted_authority(&self) -> Option<&outrigger_identity::HostedAuthority> {
         match &self.identity.as_ref()?.source {
-            outrigger_identity::IdentitySource::Builtin(builtin) => Some(builtin.authority.as_ref()?.address),
+            outrigger_identity::IdentitySource::Builtin(builtin) => builtin.authority.as_ref(),
             _ => None,
         }
     }

@@ -12,12 +12,13 @@ use futures_util::future::join_all;
 
 use outrigger_config::{self as config, FileSource, ProcessEnvironment, Style};
 use outrigger_identity::IdentitySource;
+use outrigger_join::history;
 use outrigger_membership::{self as membership, DataDirError};
 use outrigger_net::{self as net};
 use outrigger_rpc::{Caller, Lane, LocalNode, RpcError, RpcFailure, RpcTarget};
 use outrigger_store::{
     self as store, Archive, DiskOwner, NewEpoch, Position, RecordedMember, ReplicaPosition, StoreKeys,
-    StoreMode,
+    StoreMode, events::Action,
 };
 use outrigger_trust::{Roots, Trust};
 use outrigger_types::EndpointAddress;
@@ -154,7 +155,10 @@ impl Disk {
     /// # Errors
     /// [`DiskError::Log`].
     pub fn recover(&self) -> Result<NewEpoch, DiskError> {
-        store::recover(&self.directory, &self.keys, self.owner()).map_err(|source| self.log_error(source))
+        let recovered = store::recover(&self.directory, &self.keys, self.owner());
+        let recovered = recovered.map_err(|source| self.log_error(source))?;
+        history::record_in(&self.directory, Action::Restored, "store", "from the disk of this server alone");
+        Ok(recovered)
     }
 
     /// Whether it has a log with entries, which a restored snapshot would replace. Blocks.
@@ -174,7 +178,10 @@ impl Disk {
     /// [`DiskError::Log`].
     pub fn restore(&self, archive: &Archive) -> Result<NewEpoch, DiskError> {
         let restored = store::restore(&self.directory, &self.keys, self.owner(), archive);
-        restored.map_err(|source| self.log_error(source))
+        let restored = restored.map_err(|source| self.log_error(source))?;
+        let detail = format!("from the backup of revision {}", archive.revision);
+        history::record_in(&self.directory, Action::Restored, "store", &detail);
+        Ok(restored)
     }
 
     /// Queries the addresses of the other voters in `position`, except those in `lost`. Blocks, for seconds.

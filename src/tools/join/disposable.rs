@@ -8,6 +8,7 @@ use outrigger_console::{
 };
 use outrigger_identity::ca::{Authority, Conversion, NodeName, ReplicaNote, TokenId};
 use outrigger_rt::clock;
+use outrigger_store::events::Action;
 use outrigger_types::counted;
 
 /// Makes an invitation and its members disposable, and the machines of earlier releases that match `earlier`.
@@ -24,8 +25,10 @@ pub(super) fn make_disposable(authority: &Authority, id: TokenId, earlier: &[Str
             "`outrigger invite --list` has the IDs; for --earlier, a new invitation of the same service does as well",
         ));
     };
-    confirm_replication(authority)?;
     let machines = counted(converted.len(), "machine");
+    let detail = format!("made disposable, with {machines} of `{service}`{}", listed(&converted));
+    crate::history::record(authority, Action::Changed, &format!("invitations/{id}"), &detail);
+    confirm_replication(authority)?;
     print_text(&format!(
         "invitation {id} is disposable; converted {machines} of `{service}`{}\n",
         listed(&converted)

@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::{
     SERVER_SERVICE,
     disposable::{check_servers, make_disposable, pattern},
-    machine,
+    history, machine,
     setup::{read_configuration, write_line},
 };
 use crate::replication::{in_step_with_store, revoke_token};
@@ -27,6 +27,7 @@ use outrigger_identity::{
 use outrigger_membership::Seed;
 use outrigger_net::own_ip;
 use outrigger_rt::{clock, files::Existing};
+use outrigger_store::events::Action;
 use outrigger_types::counted;
 
 /// Print the command with which another machine joins the mesh
@@ -160,7 +161,9 @@ fn create(
         (_, false, false) => counted(uses, "instance"),
     };
     let app = if args.service.is_some() { ", and add --app with the address of its application" } else { "" };
-    note(format!("invitation {id}: {machines} of `{service}`, until {expires_at}"));
+    let terms = format!("{machines} of `{service}`, until {expires_at}");
+    history::record(authority, Action::Added, &format!("invitations/{id}"), &terms);
+    note(format!("invitation {id}: {terms}"));
     note(format!("run this on the other machine{app}:"));
     // In the pod of a server, nobody else can reach the admin API.
     let is_restricted = config.admin.access.is_restricted || config.kubernetes.is_some();

@@ -5,6 +5,7 @@ mod capture;
 mod contact;
 mod disposable;
 mod file;
+pub mod history;
 mod init;
 mod instance;
 mod invite;

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use crate::history;
 use outrigger_console::{exit, failure::Failure, output::note};
 use outrigger_identity::ca::{Authority, CaError, ReplicaNote, TokenId};
 use outrigger_rt::clock;
+use outrigger_store::events::{self, Action};
 
 /// Waits until the directory has all changes that other servers have confirmed so far; false if it may not after some
 /// seconds. For commands whose effect depends on the state.
@@ -47,8 +49,22 @@ pub fn in_step_with_store<T>(
 /// # Errors
 /// It is unknown here and the store cannot be read, or as [`confirm_replication`].
 pub fn revoke_token(authority: &Authority, id: TokenId) -> Result<bool, Failure> {
+    let remove = || {
+        let active =
+            authority.tokens()?.into_iter().find(|token| token.id == id && token.revoked_at.is_none());
+        let exists = authority.remove_token(id, clock::wall())?;
+        if let Some(service) = active.as_ref().map(|token| token.identity.service().unwrap_or_default()) {
+            history::record(
+                authority,
+                Action::Revoked,
+                &format!("invitations/{id}"),
+                &format!("for `{service}`"),
+            );
+        }
+        Ok::<_, CaError>(exists)
+    };
     // At once if it is known: without a quorum, this server at least must reject it.
-    if !authority.remove_token(id, clock::wall())? {
+    if !remove()? {
         if !catch_up(authority)? {
             let problem =
                 format!("nothing was changed: this server does not know {id}, and cannot read the store");
@@ -56,7 +72,7 @@ pub fn revoke_token(authority: &Authority, id: TokenId) -> Result<bool, Failure>
                 "this sidecar must run, and the store must have a quorum: see `outrigger status`",
             ));
         }
-        if !authority.remove_token(id, clock::wall())? {
+        if !remove()? {
             return Ok(false);
         }
     }
@@ -69,6 +85,11 @@ pub fn revoke_token(authority: &Authority, id: TokenId) -> Result<bool, Failure>
 /// They have not after some seconds.
 pub fn confirm_replication(authority: &Authority) -> Result<(), Failure> {
     if wait_until(TIMEOUT, || Ok(!authority.is_ahead_of_store()?))? {
+        // So that the next `state log` has the change. It arrives later otherwise.
+        let is_recorded = || Ok(!events::waiting(authority.directory()).is_ok_and(|files| !files.is_empty()));
+        if authority.replica_note().is_some() {
+            wait_until(HISTORY_TIMEOUT, is_recorded)?;
+        }
         return Ok(());
     }
     Err(Failure::new(exit::TIMED_OUT, "the change is saved here, but the mesh does not know it yet").with_hint(
@@ -106,4 +127,5 @@ pub(crate) fn wait_until(
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 /// Each command on a stopped server waits so long. Longer than one read of the store may take.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(4);
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -106,7 +106,9 @@ fn changes() -> Vec<Operation> {
             .parameters(&[AT])
             .returns::<SharedState>(),
         get("/v1/state/diff", "Compare two revisions").parameters(&[FROM, TO]).returns::<SharedDiff>(),
-        get("/v1/state/log", "List the latest changes").parameters(&[LIMIT]).returns::<SharedLog>(),
+        get("/v1/state/log", "List the latest changes")
+            .parameters(&[LIMIT, AFTER_REVISION])
+            .returns::<SharedLog>(),
         get("/v1/state/sidecars", "List which revision of the shared configuration each sidecar uses")
             .parameters(&[ENTRY, REVISION, WAIT, CONCERNED])
             .returns::<SidecarList>(),

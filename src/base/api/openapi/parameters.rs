@@ -113,6 +113,13 @@ pub(super) const TO: Parameter =
 pub(super) const LIMIT: Parameter =
     Parameter::new("query", "limit", "integer", "Most items in a list, up to 1000.")
         .accepts(Values::Between(1, 1000));
+pub(super) const AFTER_REVISION: Parameter = Parameter::new(
+    "query",
+    "after",
+    "integer",
+    "List the earliest changes after this revision instead. The list ends with a whole revision, and so may exceed `limit`.",
+)
+.accepts(REVISIONS);
 pub(super) const ENTRY: Parameter =
     Parameter::new("query", "key", "string", "Key of one entry, such as `routes/shop`. Default: all.");
 pub(super) const REVISION: Parameter = Parameter::new(

@@ -81,7 +81,7 @@ pub struct EntryChange {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct SharedLog {
-    /// The current revision.
+    /// The current revision. With `after`, that up to which the list is complete, and after which the next one starts.
     pub revision: u64,
     /// The first revision in the history.
     pub oldest: u64,
@@ -98,12 +98,16 @@ impl Document for SharedLog {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct SharedLogItem {
-    /// Key of the entry.
+    /// Key of the entry. With `action`, what that concerns, such as `members/web-1`.
     pub key: String,
     /// The write.
     #[serde(flatten)]
     pub change: EntryChange,
-    /// The first values that differ, for display, such as `timeout: 5s → 1s`. Values of headers are left out.
+    /// For a change that is no shared entry: `added`, `changed`, `joined`, `removed`, `revoked`, `rotated`, `saved` or `restored`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub action: Option<String>,
+    /// The first values that differ, for display, such as `timeout: 5s → 1s`. Values of headers are left out. With `action`, its
+    /// details.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub values: Vec<String>,
 }

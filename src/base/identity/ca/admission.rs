@@ -67,6 +67,8 @@ pub struct Admitted {
     pub is_server: bool,
     /// The certificates of the machine that had its name, which are now revoked.
     pub revoked: Vec<Leaf>,
+    /// Whether an earlier answer to the same attempt was lost.
+    pub is_repeated: bool,
 }
 
 impl Authority {
@@ -191,6 +193,7 @@ impl Authority {
             signed: Signed { leaf, certificate, bundle: state.bundle(), crl: state.crl.pem.clone() },
             is_server: member.is_some() && invitation.is_some_and(|invitation| invitation.is_server),
             revoked,
+            is_repeated,
         })
     }
 }

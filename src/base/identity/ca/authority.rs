@@ -200,6 +200,11 @@ impl Authority {
         })
     }
 
+    /// Where its files are.
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
     /// What its sidecar knows beyond the directory.
     pub fn terms(&self) -> Arc<Terms> {
         self.terms.load()

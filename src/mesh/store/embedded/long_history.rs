@@ -16,6 +16,7 @@ use super::HistoryGap;
 use crate::{
     Change, Compacted, EmbeddedStore, Kv, Level, Page, Revision, Scan,
     backend::{Batch, Durability, Keys, Span, StorageBackend, Table},
+    events::EVENTS_PREFIX,
     files::{OpenFiles, SealedDisk},
     protocol::{self, Query, QueryResult},
     raft::Node,
@@ -202,7 +203,11 @@ impl HistoryStore {
                     Ok(QueryResult::Changes(changes, to)) => (changes, to),
                     Ok(_) => return Err(HistoryGap::Unknown),
                     // Servers of release 0.5 keep none of these, which must not end the history of all others.
-                    Err(HistoryGap::Before(_)) if *prefix == RecordKind::Task.prefix() => break,
+                    Err(HistoryGap::Before(_))
+                        if [RecordKind::Task.prefix(), EVENTS_PREFIX].contains(prefix) =>
+                    {
+                        break;
+                    }
                     Err(gap) => return Err(gap),
                 };
                 if to <= after {

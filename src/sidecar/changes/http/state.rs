@@ -44,7 +44,10 @@ use outrigger_admin::{
     response::{self, AdminResponse},
 };
 use outrigger_config::{CLUSTER_FACTOR, MAX_RECORD_BYTES, MAX_RECORDS, closest};
-use outrigger_store::{Historical as _, Level, Readable as _, Scan, Store, StoreError};
+use outrigger_store::{
+    Historical as _, Level, Readable as _, Scan, Store, StoreError,
+    events::{EVENTS_PREFIX, Event},
+};
 use outrigger_store_core::{
     key::{Key, Revision},
     outcome::{Change, Versioned},
@@ -78,6 +81,8 @@ struct HistoryEntry {
     texts: [Option<Bytes>; 2],
     /// The new state of a canary or a rollout.
     state: Option<String>,
+    /// For the key of a server's events, one of them.
+    event: Option<Event>,
 }
 
 /// Handles a request.
@@ -119,8 +124,9 @@ pub(super) async fn handle(
         }
         StateOperation::Log | StateOperation::Revert | StateOperation::Apply => {
             let limit = query.take_limit()?.unwrap_or(DEFAULT_LOG_LIMIT);
+            let after = query.take_as("after", "a revision", |text| text.parse().ok())?.map(Revision);
             query.finish()?;
-            response::document(&with_timeout(log(store, limit)).await?)
+            response::document(&with_timeout(log(store, after, limit)).await?)
         }
     })
 }
@@ -145,16 +151,23 @@ async fn diff(store: &Store, from: Option<Moment>, to: Moment) -> Result<SharedD
     Ok(documents::diff(&before, &after, &events, &bundles))
 }
 
-/// The latest changes, newest first.
-async fn log(store: &Store, limit: usize) -> Result<SharedLog, Problem> {
-    let now = resolve(store, Moment::Now).await?;
+/// The latest changes, newest first. With `after`, the earliest ones after that revision, and of whole revisions; if the history
+/// does not have it, from its start.
+async fn log(store: &Store, after: Option<Revision>, limit: usize) -> Result<SharedLog, Problem> {
+    let mut to = resolve(store, Moment::Now).await?;
     let oldest = oldest(store).await?;
-    let prefixes = [&RecordKind::ALL.map(RecordKind::prefix)[..], &[ROLLOUTS]].concat();
-    let events = history_of(store, &prefixes, oldest, now).await?;
-    let latest = events.get(events.len().saturating_sub(limit)..).unwrap_or_default();
-    let before = latest.first().map_or(now, |first| Revision(first.revision.0.saturating_sub(1)));
-    let bundles = bundle::between(store, before, now).await;
-    Ok(outrigger_rt::run_blocking(|| documents::log(now, oldest, latest.iter().rev(), &bundles)))
+    let from = after.filter(|after| (oldest..=to).contains(after)).unwrap_or(oldest);
+    let prefixes = [&RecordKind::ALL.map(RecordKind::prefix)[..], &[ROLLOUTS, EVENTS_PREFIX]].concat();
+    let entries = history_of(store, &prefixes, from, to).await?;
+    let shown = if after.is_some() {
+        to = entries.get(limit - 1).map_or(to, |last| last.revision);
+        &entries[..entries.partition_point(|entry| entry.revision <= to)]
+    } else {
+        &entries[entries.len().saturating_sub(limit)..]
+    };
+    let before = shown.first().map_or(to, |first| Revision(first.revision.0.saturating_sub(1)));
+    let bundles = bundle::between(store, before, to).await;
+    Ok(outrigger_rt::run_blocking(|| documents::log(to, oldest, shown.iter().rev(), &bundles)))
 }
 
 /// The first revision in the history.
@@ -240,14 +253,21 @@ async fn history_of(
         while cursor < to {
             let (changes, reached) = match store.changes(prefix, cursor).await {
                 // As in `entries_within`.
-                Err(StoreError::Compacted { .. }) if *prefix == RecordKind::Task.prefix() => break,
+                Err(StoreError::Compacted { oldest })
+                    if [RecordKind::Task.prefix(), EVENTS_PREFIX].contains(prefix)
+                        && oldest.0 > cursor.0 + 1 =>
+                {
+                    (Vec::new(), Revision(oldest.0 - 1))
+                }
                 changes => changes.map_err(history_error)?,
             };
             if reached <= cursor {
                 break;
             }
             cursor = reached;
-            events.extend(changes.into_iter().filter(|change| change.revision <= to).map(HistoryEntry::of));
+            events.extend(
+                changes.into_iter().filter(|change| change.revision <= to).flat_map(HistoryEntry::all_of),
+            );
         }
     }
     events.sort_by(|one, other| (one.revision, &one.key).cmp(&(other.revision, &other.key)));
@@ -263,6 +283,22 @@ impl Entries {
 }
 
 impl HistoryEntry {
+    fn all_of(change: Change) -> Vec<Self> {
+        if !change.key.as_str().starts_with(EVENTS_PREFIX) {
+            return vec![Self::of(change)];
+        }
+        let entry = |event: Event| Self {
+            revision: change.revision,
+            at_ms: event.at_ms,
+            author: event.author.as_str().into(),
+            key: change.key.clone(),
+            texts: [None, None],
+            state: None,
+            event: Some(event),
+        };
+        Event::in_change(&change).into_iter().map(entry).collect()
+    }
+
     fn of(change: Change) -> Self {
         let Change { revision, at_ms, author, key, before, after } = change;
         let has_state = ["canaries/", "rollouts/"].iter().any(|prefix| key.as_str().starts_with(prefix));
@@ -271,7 +307,15 @@ impl HistoryEntry {
                 serde_json::from_slice::<serde_json::Value>(&entry.value).ok()?["state"].as_str()?.to_owned(),
             )
         });
-        Self { revision, at_ms, author, key, texts: [before, after].map(|entry| Some(entry?.value)), state }
+        Self {
+            revision,
+            at_ms,
+            author,
+            key,
+            texts: [before, after].map(|entry| Some(entry?.value)),
+            state,
+            event: None,
+        }
     }
 }
 

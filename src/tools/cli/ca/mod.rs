@@ -23,12 +23,14 @@ use outrigger_console::{
 };
 use outrigger_identity::{
     ca::{
-        Authority, CaError, CaStatus, CertificateSpec, MasterKey, NodeName, Params, Reason, RootStatus,
+        Authority, CaError, CaStatus, CertificateSpec, Leaf, MasterKey, NodeName, Params, Reason, RootStatus,
         Serial, check_output, write_public,
     },
     inspect,
 };
+use outrigger_join::history;
 use outrigger_rt::{self as rt};
+use outrigger_store::events::Action;
 use outrigger_types::{SpiffeId, TrustDomain, counted, decode_text};
 
 /// Manage the certificate authority (CA) of the mesh
@@ -247,8 +249,9 @@ fn issue(args: &IssueArgs, authority: &Authority) -> Result<String, Failure> {
         check_output(&args.out, &spec.identity, now)?;
     }
     let issued = authority.issue(&spec, now)?;
-    issued.write(&args.out)?;
     let leaf = &issued.signed.leaf;
+    record_certificate(authority, Action::Added, leaf, "");
+    issued.write(&args.out)?;
     Ok(format!(
         "issued {} for {} until {}\n\
          wrote tls.crt, tls.key, ca.crt and crl.pem to {}\n\
@@ -268,8 +271,17 @@ fn sign(args: &SignArgs) -> Result<String, Failure> {
         .map_err(|_| Failure::failed(format!("{} is not in PEM format", args.csr.display())))?;
     args.place.in_step(|authority| {
         let spec = args.order.to_spec(authority)?;
-        Ok(authority.sign(&request, &spec, rt::clock::wall())?.certificate)
+        let signed = authority.sign(&request, &spec, rt::clock::wall())?;
+        record_certificate(authority, Action::Added, &signed.leaf, "");
+        Ok(signed.certificate)
     })
+}
+
+fn record_certificate(authority: &Authority, action: Action, leaf: &Leaf, remark: &str) {
+    let Leaf { serial, identity, node, not_after, .. } = leaf;
+    let node = node.as_ref().map(|node| format!(" on `{node}`")).unwrap_or_default();
+    let detail = format!("for `{}`{node}, until {not_after}{remark}", identity.service().unwrap_or_default());
+    history::record(authority, action, &format!("certificates/{serial}"), &detail);
 }
 
 fn revoke(args: &RevokeArgs) -> Result<String, Failure> {
@@ -285,11 +297,17 @@ fn revoke(args: &RevokeArgs) -> Result<String, Failure> {
         quorum::confirm_if_needed(&authority, serial)?;
     }
     let now = rt::clock::wall();
+    let was_revoked = authority.leaves()?.iter().any(|leaf| leaf.serial == serial && leaf.revoked.is_some());
     let (leaf, earlier) = if args.only {
         (authority.revoke(serial, args.reason, now)?, 0)
     } else {
         authority.revoke_with_earlier(serial, args.reason, now)?
     };
+    if !was_revoked || earlier > 0 {
+        let others =
+            if earlier > 0 { format!(", with {}", counted(earlier, "earlier one")) } else { String::new() };
+        record_certificate(&authority, Action::Revoked, &leaf, &format!("{others}; reason: {}", args.reason));
+    }
     let earlier = match earlier {
         0 => String::new(),
         count => format!("revoked {} of the same instance\n", counted(count, "earlier certificate")),

@@ -11,6 +11,7 @@ use outrigger_console::{
 };
 use outrigger_identity::ca::{Authority, COPY_KEY, CaError, Restored};
 use outrigger_rt::{self as rt};
+use outrigger_store::events::Action;
 use outrigger_types::counted;
 
 #[derive(clap::Args, Debug)]
@@ -48,6 +49,8 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<String, Failure> {
     };
     let now = rt::clock::wall();
     let Restored { authority, made_at } = Authority::restore(&location.dir, &key, &copy, now)?;
+    let detail = format!("from the copy of {made_at}");
+    outrigger_join::history::record_in(&location.dir, Action::Restored, "authority", &detail);
     let status = authority.status(now)?;
     Ok(format!(
         "restored the certificate authority for {} in {}\n{}\

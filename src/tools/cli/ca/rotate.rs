@@ -9,6 +9,7 @@ use outrigger_console::{
 };
 use outrigger_identity::ca::{Force, Leaf, Rotation, RotationStep};
 use outrigger_rt::{self as rt};
+use outrigger_store::events::Action;
 use outrigger_types::counted;
 
 #[derive(clap::Args, Debug)]
@@ -40,7 +41,11 @@ pub(super) fn rotate(args: &RotateArgs) -> Result<String, Failure> {
     if !args.yes {
         return Ok(format_plan(&authority.rotation(now)?, force));
     }
-    Ok(format_result(&authority.rotate(force, now)?, Delivery::of(&authority)?))
+    let rotation = authority.rotate(force, now)?;
+    let forced = if args.force { ", with --force" } else { "" };
+    let key = format!("roots/{}", rotation.new);
+    outrigger_join::history::record(&authority, Action::Rotated, &key, &(describe_step(&rotation) + forced));
+    Ok(format_result(&rotation, Delivery::of(&authority)?))
 }
 
 fn format_plan(rotation: &Rotation, force: Force) -> String {
@@ -90,27 +95,30 @@ fn format_plan(rotation: &Rotation, force: Force) -> String {
     }
 }
 
+fn describe_step(Rotation { old, new, step, .. }: &Rotation) -> String {
+    match step {
+        RotationStep::Trust => format!("root {new} is trusted; root {old} signs"),
+        RotationStep::Reissue => format!("root {new} signs; root {old} is trusted"),
+        RotationStep::Drop => format!("root {old} was removed and its key deleted"),
+    }
+}
+
 fn format_result(rotation: &Rotation, delivery: Delivery) -> String {
-    let Rotation { old, new, .. } = rotation;
-    let (done, by_sidecars, by_hand) = match rotation.step {
+    let (by_sidecars, by_hand) = match rotation.step {
         RotationStep::Trust => (
-            format!("root {new} is trusted; root {old} signs"),
             "sidecars fetch the new root by themselves; rotate again when `outrigger ca rotate` lists no certificate",
             "distribute the bundle (`outrigger ca bundle`, or with each certificate), then rotate again",
         ),
         RotationStep::Reissue => (
-            format!("root {new} signs; root {old} is trusted"),
             "sidecars renew by themselves; rotate again when `outrigger ca rotate` lists no certificate",
             "reissue every certificate, then rotate again",
         ),
-        RotationStep::Drop => (
-            format!("root {old} was removed and its key deleted"),
-            "sidecars drop the old root by themselves; the rotation is complete",
-            "distribute the bundle",
-        ),
+        RotationStep::Drop => {
+            ("sidecars drop the old root by themselves; the rotation is complete", "distribute the bundle")
+        }
     };
     let tokens = older_tokens(rotation) + &stale_tokens(rotation, "no longer usable");
-    format!("{done}\n{tokens}{}", delivery.advice(by_sidecars, by_hand))
+    format!("{}\n{tokens}{}", describe_step(rotation), delivery.advice(by_sidecars, by_hand))
 }
 
 /// Lists the tokens that outlast the rotation; empty if there are none.

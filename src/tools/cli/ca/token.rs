@@ -13,6 +13,7 @@ use outrigger_console::{
 };
 use outrigger_identity::ca::{Token, TokenId};
 use outrigger_rt::{self as rt};
+use outrigger_store::events::Action;
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum TokenCommand {
@@ -56,6 +57,8 @@ pub(super) fn token(command: &TokenCommand) -> Result<String, Failure> {
                 let _ = authority.remove_token(token.id, rt::clock::wall());
             })?;
             let Token { id, identity, expires_at, .. } = token;
+            let terms = format!("one certificate of `{service}`, until {expires_at}");
+            outrigger_join::history::record(authority, Action::Added, &format!("invitations/{id}"), &terms);
             let destination = out.location_suffix();
             note(format!(
                 "token {id} for one certificate of {identity}, valid until {expires_at}{destination}"

@@ -1,6 +1,7 @@
 //! `outrigger state`: shows and reverts the shared configuration. `format` formats the output.
 
 mod format;
+mod log;
 
 use std::{str::FromStr, time::Duration};
 
@@ -63,15 +64,8 @@ pub(crate) enum StateCommand {
         #[arg(value_name = "MOMENT")]
         to: Option<Moment>,
     },
-    /// Show the history of changes, latest first
-    Log {
-        #[command(flatten)]
-        asked: QueryArgs,
-        /// Maximum number of changes
-        #[arg(short = 'n', long, default_value_t = 20)]
-        #[arg(value_parser = clap::value_parser!(u16).range(1..=1000))]
-        limit: u16,
-    },
+    /// Show who has changed what, latest first
+    Log(log::LogArgs),
     /// Show which sidecars have applied the shared configuration, and which entries they have rejected
     Sidecars {
         #[command(flatten)]
@@ -216,9 +210,7 @@ pub(crate) fn state(command: &StateCommand) -> Result<(), Failure> {
             let to = to.as_ref().map_or_else(String::new, |to| format!("&to={}", to.parameter()));
             asked.show(&format!("/v1/state/diff?from={}{to}", from.parameter()), format::diff)
         }
-        StateCommand::Log { asked, limit } => {
-            asked.show(&format!("/v1/state/log?limit={limit}"), format::log)
-        }
+        StateCommand::Log(args) => log::log(args),
         StateCommand::Sidecars { asked, wait, key } => {
             let response = sidecars::query(&asked.admin, key.as_deref(), None, *wait)?;
             asked.output.print(&response, |list| sidecars::table(list));

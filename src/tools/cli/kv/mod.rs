@@ -8,7 +8,7 @@ mod remove;
 #[cfg(test)]
 mod tests;
 mod transfer;
-mod watch;
+pub(crate) mod watch;
 mod write;
 
 use std::{
@@ -85,7 +85,7 @@ pub(super) fn kv(command: &KvCommand) -> Result<(), Failure> {
 }
 
 /// Writes to standard output at once, for a reader that waits for it.
-fn write_stdout(text: &[u8]) -> Result<(), Failure> {
+pub(crate) fn write_stdout(text: &[u8]) -> Result<(), Failure> {
     let mut stdout = io::stdout();
     stdout.write_all(text).and_then(|()| stdout.flush()).map_err(Failure::stdout_closed)
 }

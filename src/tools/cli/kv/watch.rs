@@ -76,7 +76,7 @@ pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
 }
 
 /// Returns whether a retry may succeed.
-pub(super) fn is_retryable(error: &AdminError) -> bool {
+pub(crate) fn is_retryable(error: &AdminError) -> bool {
     match error {
         AdminError::Unreachable(..) | AdminError::Unanswered(..) | AdminError::NoSidecar(..) => true,
         AdminError::Rejected(status, _) => matches!(status, 503 | 504),

@@ -22,7 +22,7 @@ pub(super) fn example(kind: &str, subject: &str) -> (String, String) {
         "outrigger/idempotency/" => (format!("{subject}/1/2"), json!({})),
         "outrigger/tombstones/" => ("0000000000000001".to_owned(), json!({})),
         "outrigger/servers/" => ("mesh-server".to_owned(), json!({})),
-        "outrigger/machines/" => ("nobody".to_owned(), json!({})),
+        "outrigger/events/" | "outrigger/machines/" => ("nobody".to_owned(), json!({})),
         "outrigger/tasks/" => (
             subject.to_owned(),
             json!({ "issuer": "https://id.invalid", "audience": "mesh", "claims": { "sub": "a" }, "service": subject }),

@@ -8,6 +8,7 @@ use outrigger_api::shared::{
     ChangeNote, EntryChange, EntryDifference, SharedDiff, SharedLog, SharedLogItem, SharedState,
 };
 use outrigger_config::{Record, RecordKind};
+use outrigger_store::events::Event;
 use outrigger_store_core::{
     key::{Key, Revision},
     outcome::Versioned,
@@ -44,10 +45,19 @@ pub(super) fn log<'s>(
     events: impl Iterator<Item = &'s HistoryEntry>,
     bundles: &HashMap<Revision, ChangeNote>,
 ) -> SharedLog {
-    let item = |one: &HistoryEntry| SharedLogItem {
-        key: one.key.as_str().to_owned(),
-        change: step(one, bundles),
-        values: values(one),
+    let item = |one: &HistoryEntry| match &one.event {
+        Some(event) => SharedLogItem {
+            key: event.key.clone(),
+            change: step(one, bundles),
+            action: Some(event.action.clone()),
+            values: Some(event.detail.clone()).filter(|detail| !detail.is_empty()).into_iter().collect(),
+        },
+        None => SharedLogItem {
+            key: one.key.as_str().to_owned(),
+            change: step(one, bundles),
+            action: None,
+            values: values(one),
+        },
     };
     SharedLog { revision: now.0, oldest: oldest.0, items: events.map(item).collect() }
 }
@@ -76,9 +86,10 @@ pub(super) fn difference(
 }
 
 fn step(step: &HistoryEntry, bundles: &HashMap<Revision, ChangeNote>) -> EntryChange {
+    let has_ended = step.event.as_ref().map_or(step.texts[1].is_none(), Event::is_removal);
     EntryChange {
         revision: step.revision.0,
-        change: if step.texts[1].is_some() { "put" } else { "delete" }.to_owned(),
+        change: if has_ended { "delete" } else { "put" }.to_owned(),
         state: step.state.clone(),
         at: json::time(step.at_ms),
         author: step.author.to_string(),

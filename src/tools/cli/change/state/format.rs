@@ -24,19 +24,28 @@ pub(super) fn diff(diff: &SharedDiff) -> String {
 
 /// Formats the history. Below the rows of one transaction are its reason, the votes and its effect on requests.
 pub(super) fn log(SharedLog { items, .. }: &SharedLog) -> String {
-    let row = |SharedLogItem { key, change, .. }: &SharedLogItem| {
-        let at = optional_cell(change.at.as_ref());
-        [change.revision.to_string(), at, cell(&change.change), cell(key), cell(&change.author)]
-    };
-    let table = format_columns(["REVISION", "AT", "CHANGE", "KEY", "AUTHOR"], items.iter().map(row));
+    let table = format_columns(["REVISION", "AT", "CHANGE", "KEY", "AUTHOR"], items.iter().map(log_row));
     let mut lines = table.split_inclusive('\n');
     let mut text: String = lines.next().into_iter().collect();
     for transaction in items.chunk_by(|a, b| a.change.revision == b.change.revision) {
-        text.extend(lines.by_ref().take(transaction.len()));
+        for (item, line) in transaction.iter().zip(lines.by_ref()) {
+            text += line;
+            text.extend(detail(item).map(|detail| wrap("  ", &detail)));
+        }
         let note = transaction.iter().find_map(|item| item.change.bundle.as_ref()).map(bundle);
         text.extend(note.unwrap_or_default().lines().map(|line| wrap("  ", line)));
     }
     text
+}
+
+pub(super) fn log_row(SharedLogItem { key, change, action, .. }: &SharedLogItem) -> [String; 5] {
+    let (at, what) = (optional_cell(change.at.as_ref()), action.as_ref().unwrap_or(&change.change));
+    [change.revision.to_string(), at, cell(what), cell(key), cell(&change.author)]
+}
+
+/// Of a change that is no shared entry.
+pub(super) fn detail(item: &SharedLogItem) -> Option<String> {
+    item.action.as_ref().and(item.values.first()).map(|text| printable(text).to_string())
 }
 
 /// Formats the origin of a change: `apply for shop-team (new limits): 3 of 4 agreed, not web-2`.

@@ -100,7 +100,7 @@ function history(selected) {
           "History",
           rows,
           {
-            key: (row) => `${row.revision} ${row.key}`,
+            key: (row) => `${row.revision} ${row.key} ${row.action} ${row.at}`,
             none,
             first: 20,
             isSelected: (row) => row.revision === selected,
@@ -110,7 +110,10 @@ function history(selected) {
               title: "Entry",
               kind: "long",
               cell: (row) => [
-                h("a.name", { href: linkHere({ revision: String(row.revision) }) }, row.key),
+                // Only a shared entry has versions to compare.
+                row.action
+                  ? h("span.name", row.key)
+                  : h("a.name", { href: linkHere({ revision: String(row.revision) }) }, row.key),
                 aside(row.values?.join(", ")),
                 aside(row.bundle?.message),
               ],
@@ -119,7 +122,7 @@ function history(selected) {
               title: "Change",
               kind: "state",
               cell: (row) => [
-                row.state ? stateBadge(row.state) : badge(row.change === "put" ? "written" : "removed"),
+                row.state ? stateBadge(row.state) : badge(row.action ?? (row.change === "put" ? "written" : "removed")),
                 row.bundle?.forced && badge("forced", "warn"),
               ],
             },
