@@ -132,7 +132,7 @@ def machines(world: World) -> Iterator[object]:
     def key(said: str) -> str:
         return "gossip-keys/" + word(r"\b[0-9a-f]{8}\b", said)
     yield (new := key(world.change(world.member, key, "added", "keyring", "install", "--file", world.folder / "gossip.key")))
-    yield world.change(world.anywhere(), new, "removed", "keyring", "remove", new.split("/")[1])
+    yield world.change(world.anywhere(), new, "removed", "keyring", "rm", new.split("/")[1])
 
 
 def operators(world: World) -> Iterator[object]:
