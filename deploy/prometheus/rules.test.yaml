@@ -421,6 +421,7 @@ tests:
       - { series: 'outrigger_expiring_timestamp_seconds{instance="a",kind="revocation_list"}', values: 1728000x15 0x5 }
       - { series: 'outrigger_expiring_timestamp_seconds{instance="a",kind="invitation"}', values: 1728000x15 0x5 }
       - { series: 'outrigger_expiring_timestamp_seconds{instance="a",kind="absent_machine"}', values: 1728000x15 0x5 }
+      - { series: 'outrigger_expiring_timestamp_seconds{instance="a",kind="operator"}', values: 1728000x15 0x5 }
       - { series: 'outrigger_expiring_timestamp_seconds{instance="b",kind="invitation"}', values: 1728000x15 0x5 }
       - { series: 'outrigger_expiring_timestamp_seconds{instance="a",kind="root"}', values: 14688900x15 0x5 }
       - { series: 'outrigger_expiring_timestamp_seconds{instance="b",kind="intermediate"}', values: 14775300x15 0x5 }
@@ -447,6 +448,10 @@ tests:
           - exp_labels: { severity: warning, kind: absent_machine }
             exp_annotations:
               summary: "Something of the kind absent_machine runs out, by 1970-01-21 00:00:00 +0000 UTC"
+              runbook: docs/reference/troubleshooting.md#outriggerexpiressoon
+          - exp_labels: { severity: warning, kind: operator }
+            exp_annotations:
+              summary: "Something of the kind operator runs out, by 1970-01-21 00:00:00 +0000 UTC"
               runbook: docs/reference/troubleshooting.md#outriggerexpiressoon
       - alertname: OutriggerRootExpires
         eval_time: 15m

@@ -42,7 +42,7 @@ const KEYS: &[(&str, Coverage)] = &[
 
 /// By their files and names.
 const FIELDS: &[(&str, Coverage)] = &[
-    ("src/base/identity/ca/deadlines.rs ends", Ok(&[Invitation, AbsentMachine])),
+    ("src/base/identity/ca/deadlines.rs ends", Ok(&[Invitation, AbsentMachine, Operator])),
     ("src/base/identity/ca/issue.rs not_after", Ok(&[Identity])),
     ("src/base/identity/ca/state.rs expires_at", Ok(&[Invitation])),
     ("src/base/identity/ca/state.rs next_update", Ok(&[RevocationList])),
@@ -94,7 +94,10 @@ fn each_kind_has_a_source_a_row_in_the_manual_and_a_case_of_an_alert() {
     let series = metrics.lines().find(|line| line.contains(METRIC)).expect("the metric");
     let cases = read("deploy/prometheus/rules.test.yaml");
     for kind in Expiring::ALL {
-        assert!(KEYS.iter().any(|(_, kinds)| kinds.is_ok_and(|kinds| kinds.contains(&kind))), "{kind}");
+        assert!(
+            KEYS.iter().chain(FIELDS).any(|(_, kinds)| kinds.is_ok_and(|kinds| kinds.contains(&kind))),
+            "{kind}"
+        );
         assert!(
             manual.contains(&format!("\n| `{kind}` |")) && series.contains(&format!("`{kind}`")),
             "{kind}"

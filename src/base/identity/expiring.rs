@@ -26,6 +26,8 @@ text_enum! {
         Invitation = "invitation",
         /// The time within which an absent machine can return without an invitation.
         AbsentMachine = "absent_machine",
+        /// The key of an operator.
+        Operator = "operator",
     }
 }
 
@@ -35,7 +37,7 @@ impl Expiring {
         match self {
             // Automatic renewals happen with a third of the lifetime left, or more; at a fifth, one has failed.
             Self::Identity => lifetime / 5,
-            Self::Certificate | Self::RevocationList => (lifetime / 5).min(MONTH),
+            Self::Certificate | Self::RevocationList | Self::Operator => (lifetime / 5).min(MONTH),
             // Those that a program replaces, such as SPIRE's, are short and are used until nearer their end.
             Self::Intermediate | Self::Root if lifetime < MONTH => lifetime / 10,
             // A new root must reach every party that trusts the old one.

@@ -157,6 +157,7 @@ fn initial_operator(key: OperatorKey) -> Operator {
         key,
         role: OperatorRole::Admin,
         expires_at: None,
+        added_at: 0,
         ended_at: None,
     }
 }

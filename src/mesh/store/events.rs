@@ -244,7 +244,7 @@ const MAX_WAITING: usize = 10_000;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Historical as _, MemoryStore};
+    use crate::{Historical as _, MemoryStore, Writable as _};
 
     #[tokio::test]
     async fn each_event_is_written_once_although_its_file_outlives_the_write() {

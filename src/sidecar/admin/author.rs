@@ -1,17 +1,13 @@
 //! The author of a change, as recorded in the store: an operator, a user of this machine, a client with the token, or the
 //! address of a client.
 
-use std::{
-    fs::File,
-    io::{BufRead as _, BufReader, Read as _},
-    net::SocketAddr,
-    path::Path,
-};
+use std::net::SocketAddr;
 
 use http::{HeaderMap, Request};
 
 use super::{Problem, caller::Caller, client::Client, context::Context, guard};
 use outrigger_net::SockDiag;
+use outrigger_rt::users;
 use outrigger_store::Store;
 use outrigger_types::operator::OPERATOR_AUTHOR;
 
@@ -46,22 +42,16 @@ pub(super) async fn user(context: &Context, caller: &Caller, headers: &HeaderMap
 }
 
 /// The author for `caller`: `user/alice`, `uid/1000` if the user has no name here, `token/10.0.0.5` or
-/// `address/10.0.0.5`. Only root, who can become any user, may name the `sudo_user` for whom it acts.
+/// `address/10.0.0.5`.
 async fn author(caller: &Caller, has_token: bool, sudo_user: Option<&str>) -> String {
     if let Some(uid) = local_uid(caller) {
-        let name = match sudo_user.filter(|name| uid == 0 && is_user_name(name)) {
-            Some(name) => Some(name.to_owned()),
-            // Reads a file, though a small local one.
-            None => outrigger_rt::spawn_blocking(move || user_name(Path::new(PASSWD_PATH), uid))
-                .await
-                .ok()
-                .flatten(),
-        };
-        return name.map_or_else(|| format!("uid/{uid}"), |name| format!("user/{name}"));
+        let sudo_user = sudo_user.map(str::to_owned);
+        let named = outrigger_rt::spawn_blocking(move || users::author(uid, sudo_user.as_deref())).await;
+        return named.unwrap_or_else(|_| format!("uid/{uid}"));
     }
     match caller {
         Caller::Unix { .. } => "unix".to_owned(),
-        Caller::Member { user, .. } if is_user_name(user) && !user.contains(OPERATOR_AUTHOR) => {
+        Caller::Member { user, .. } if users::is_name(user) && !user.contains(OPERATOR_AUTHOR) => {
             user.to_string()
         }
         Caller::Member { .. } => "unknown".to_owned(),
@@ -80,26 +70,6 @@ fn local_uid(caller: &Caller) -> Option<u32> {
     }
 }
 
-fn is_user_name(name: &str) -> bool {
-    !name.is_empty() && name.len() <= MAX_NAME && name.bytes().all(|byte| byte.is_ascii_graphic())
-}
-
-/// The name of a user from passwd(5). Blocks.
-fn user_name(file: &Path, uid: u32) -> Option<String> {
-    let lines = BufReader::new(File::open(file).ok()?.take(MAX_PASSWD_BYTES)).lines();
-    lines.map_while(Result::ok).find_map(|line| {
-        let mut fields = line.split(':');
-        let (name, line_uid) = (fields.next()?, fields.nth(1)?);
-        (is_user_name(name) && line_uid.parse() == Ok(uid)).then(|| name.to_owned())
-    })
-}
-
-const PASSWD_PATH: &str = "/etc/passwd";
-/// Most bytes that are read of the file.
-const MAX_PASSWD_BYTES: u64 = 1 << 20;
-/// Longest user name.
-const MAX_NAME: usize = 64;
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -116,17 +86,6 @@ mod tests {
         assert_eq!(author(&Caller::Unix { uid: None }, false, None).await, "unix");
         // No user has this ID.
         assert_eq!(author(&Caller::Unix { uid: Some(u32::MAX - 7) }, false, None).await, "uid/4294967288");
-    }
-
-    #[test]
-    fn a_uid_resolves_to_its_name_in_the_passwd_file() {
-        let folder = std::env::temp_dir().join(format!("outrigger-users-{}", std::process::id()));
-        let text = "root:x:0:0:root:/root:/bin/sh\n\n:x:7::\nodd name:x:8:8:::\nalice:x:1000:1000:,,,:/home/alice:/bin/sh\n";
-        std::fs::write(&folder, text).unwrap();
-        let names = [0, 7, 8, 1000, 1001].map(|uid| user_name(&folder, uid));
-        std::fs::remove_file(&folder).unwrap();
-        assert_eq!(names.map(Option::unwrap_or_default), ["root", "", "", "alice", ""]);
-        assert_eq!(user_name(&folder, 0), None);
     }
 
     #[tokio::test]

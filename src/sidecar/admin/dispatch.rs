@@ -31,7 +31,7 @@ use outrigger_api::sidecar::{
 };
 use outrigger_store::Store;
 use outrigger_telemetry::metrics::{AdminResult, OPENMETRICS};
-use outrigger_types::{Credential, operator::SignedRequest};
+use outrigger_types::operator::SignedRequest;
 
 /// Handles one request.
 pub(super) async fn handle(context: &Context, caller: &Caller, request: Request<Body>) -> AdminResponse {
@@ -189,7 +189,7 @@ async fn call_handler(
         Handler::RemoveMember => remove_member(context, client, request).await,
         Handler::Keyring if guard::is_change(request.method()) => {
             context.auth.require_operator(client)?;
-            keyring_command(handlers, client.credential.clone(), request).await
+            keyring_command(context, client, request).await
         }
         Handler::Keyring => Ok(response::document(&handlers.keyring.read()?)),
         Handler::Operators if guard::is_change(request.method()) => {
@@ -206,12 +206,18 @@ async fn call_handler(
         Handler::RaftCommand(verb) => {
             context.auth.require_operator(client)?;
             let store = author::store_for(context, client, &request).await?;
-            raft::execute(store, *verb, &read_body(request).await?).await
+            let (verb, body) = (*verb, read_body(request).await?);
+            detached(
+                "command for the store",
+                Box::pin(async move { raft::execute(store, verb, &body).await }),
+            )
+            .await
         }
         Handler::Snapshot => {
             context.auth.require_operator(client)?;
             let store = author::store_for(context, client, &request).await?;
-            raft::snapshot(store, parse_only_flag(request.uri().query(), "stale")?).await
+            let author = author::of_change(context, client, request.headers()).await;
+            raft::snapshot(store, &author, parse_only_flag(request.uri().query(), "stale")?).await
         }
         Handler::Drain => drain(handlers, request).await,
         Handler::Reload => reload(handlers, request).await,
@@ -391,23 +397,19 @@ async fn renew(handlers: &Handlers, request: Request<Body>) -> Result<AdminRespo
     detached("renewal", handlers.renew.run(())).await.map(|report| response::document(&report))
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "continues if the client disconnects; the control runtime ends it"
-)]
 async fn keyring_command(
-    handlers: &Handlers,
-    token: Option<Credential>,
+    context: &Context,
+    client: &Client,
     request: Request<Body>,
 ) -> Result<AdminResponse, Problem> {
     if request.uri().query().is_some() {
         return Err(Problem::bad_request("this path takes no query; use the body"));
     }
+    let store = author::store_for(context, client, &request).await.ok().flatten();
     let command = keyring::parse_command(&read_body(request).await?)?;
     let description = keyring::describe_command(&command);
-    // A command must not stop half way.
-    let task = tokio::spawn(handlers.keyring_command.run((command, token)));
-    let result = task.await.map_err(|error| internal("keyring command", &error))?;
+    let work = keyring::execute(Arc::clone(&context.handlers), command, client.credential.clone(), store);
+    let result = detached("keyring command", Box::pin(work)).await;
     Ok(response::with_outcome(
         &description,
         result.map(|report| (response::document(&report), keyring::describe_report(&report))),

@@ -57,12 +57,12 @@ impl Handler {
     }
 }
 
-/// Whether a server carries out the request if an operator has signed it: it changes the store or the operators.
+/// Whether a server carries out the request if an operator has signed it: it changes the store, the operators or the gossip keys.
 pub(super) fn is_for_server(method: &Method, path: &str) -> bool {
     let handler =
         ENDPOINTS.iter().find(|(pattern, ..)| matches_pattern(pattern, path)).map(|(_, handler, ..)| handler);
     super::guard::is_change(method)
-        && matches!(handler, Some(Change(_) | Kv | Leases | Lease | RaftCommand(_) | Operators))
+        && matches!(handler, Some(Change(_) | Kv | Leases | Lease | RaftCommand(_) | Operators | Keyring))
 }
 
 /// Whether `path` matches the entry `pattern` of the list of paths.

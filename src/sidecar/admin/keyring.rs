@@ -1,13 +1,17 @@
 //! The gossip keyring over HTTP: commands, their reports and the list of keys. Keys are never returned, only their
 //! marks.
 
+use std::sync::Arc;
+
 use http::StatusCode;
 
-use super::Problem;
+use super::{Handlers, Problem};
 use outrigger_api::sidecar::{GossipKeyItem, GossipKeyList, KeyringChange, KeyringFailure, KeyringReport};
 use outrigger_membership::{
     self as membership, GossipKey, GossipKeyId, GossipKeyUsage, KeyringCommand, KeyringError, MembershipView,
 };
+use outrigger_store::{Store, events::Action};
+use outrigger_types::Credential;
 
 /// Lists the keys, and how many members have each.
 pub fn key_list(keys: &[GossipKeyUsage]) -> GossipKeyList {
@@ -92,6 +96,30 @@ pub(super) fn parse_command(body: &[u8]) -> Result<KeyringCommand, Problem> {
         KeyringChange::Use(mark) => KeyringCommand::Use(mark.parse().map_err(Problem::invalid)?),
         KeyringChange::Remove(mark) => KeyringCommand::Remove(mark.parse().map_err(Problem::invalid)?),
     })
+}
+
+/// Executes a command, and records it if it has changed the keys of this sidecar.
+pub(super) async fn execute(
+    handlers: Arc<Handlers>,
+    command: KeyringCommand,
+    token: Option<Credential>,
+    store: Option<Store>,
+) -> Result<KeyringReport, Problem> {
+    let action = match command {
+        KeyringCommand::Install(_) => Action::Added,
+        KeyringCommand::Use(_) => Action::Changed,
+        KeyringCommand::Remove(_) => Action::Removed,
+    };
+    let own_keys = || {
+        let own = handlers.keyring.read().into_iter().flat_map(|list| list.items);
+        own.map(|key| (key.mark, key.primary)).collect::<Vec<_>>()
+    };
+    let before = own_keys();
+    let report = handlers.keyring_command.run((command, token)).await?;
+    if let Some(store) = store.filter(|_| own_keys() != before) {
+        store.record(action, &format!("gossip-keys/{}", report.mark), &describe_report(&report)).await;
+    }
+    Ok(report)
 }
 
 /// Describes a command for the audit log: `install 1a2b3c4d`.

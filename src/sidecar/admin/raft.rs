@@ -13,7 +13,7 @@ use super::{
     timeouts::STORE_TIMEOUT,
 };
 use outrigger_api::store::{NodeBody, OMITTED_ENTRIES, StoreMemberList, StoreOrder, StoreStatus};
-use outrigger_store::{EmbeddedStore, Level, Store, StoreError};
+use outrigger_store::{EmbeddedStore, Level, Store, StoreError, events::Action};
 use outrigger_store_core::operator_command::{MembershipError, OperatorCommand};
 
 /// Command.
@@ -53,10 +53,24 @@ pub(super) async fn execute(
             format!("transfer to {}", to.as_deref().unwrap_or("the most up-to-date voter"))
         }
     };
+    let (action, key) = match &command {
+        OperatorCommand::Add(node) => (Action::Added, format!("voters/{node}")),
+        OperatorCommand::Remove(node) => (Action::Removed, format!("voters/{node}")),
+        OperatorCommand::Transfer(_) => (Action::Changed, "leader".to_owned()),
+    };
     let store = require_store(store)?;
-    let store = embedded(&store)?;
+    let servers = embedded(&store)?;
     let outcome =
-        if dry_run { store.preview_command(command).await? } else { store.run_command(command).await? };
+        if dry_run { servers.preview_command(command).await? } else { servers.run_command(command).await? };
+    match &outcome {
+        Ok(done) if !dry_run && !done.steps.is_empty() => {
+            store.record(action, &key, &done.steps.join("; ")).await;
+        }
+        Err(error @ MembershipError::Failed(_)) if !dry_run => {
+            store.record(action, &key, &format!("not finished: {error}")).await;
+        }
+        _ => {}
+    }
     let done = outcome.map_err(|error| to_problem(&error)).map(|done| {
         let detail = if dry_run { "dry run".to_owned() } else { done.steps.join("; ") };
         (response::document(&StoreOrder { steps: done.steps }), detail)
@@ -64,11 +78,16 @@ pub(super) async fn execute(
     Ok(response::with_outcome(&description, done))
 }
 
-/// A backup of the whole store; with `stale`, from the replica of this node.
-pub(super) async fn snapshot(store: Option<Store>, stale: bool) -> Result<AdminResponse, Problem> {
+/// A backup of the whole store for `author`; with `stale`, from the replica of this node.
+pub(super) async fn snapshot(
+    store: Option<Store>,
+    author: &str,
+    stale: bool,
+) -> Result<AdminResponse, Problem> {
     let level = if stale { Level::Eventual } else { Level::Strong };
     let store = require_store(store)?;
     let backup = embedded(&store)?.archive(level).await?;
+    store.on_behalf_of(author).record(Action::Saved, "store", "").await;
     let mut response = response::content("application/octet-stream", backup.file);
     response.headers_mut().insert(OMITTED_ENTRIES, backup.omitted.into());
     Ok(response)

@@ -8,13 +8,15 @@ use crate::Signer;
 use outrigger_admin::{OperatorOrder, Problem};
 use outrigger_api::sidecar::{NewOperator, OperatorChange, OperatorFailure, OperatorReport};
 use outrigger_identity::{ca::Stamp, is_signed_by_root, operators::Operators};
-use outrigger_membership::{Handle, Member, MemberState};
+use outrigger_membership::{Handle, Member};
 use outrigger_process::{
     calls::{CallError, MemberCalls},
+    cut_off,
     queries::{answer_members, live_members},
     state::ProcessState,
 };
 use outrigger_rt::clock;
+use outrigger_store::events::Action;
 use outrigger_trust::core::operators::{self, AddedBy, Refused};
 use outrigger_types::operator::{INITIAL_OPERATOR, Operator, OperatorRole};
 
@@ -73,9 +75,12 @@ impl OperatorChanges {
                 (name, self.signer.change_operators(move || operators::end(&known.all(), &ended, now)).await)
             }
         };
-        // From here on the change is signed and stored; `is_new` is false for a repeated command.
-        let _is_new =
+        let is_new =
             signed.map_err(|error| Problem::new(StatusCode::SERVICE_UNAVAILABLE, error))?.map_err(refusal)?;
+        if let Some(store) = order.store.as_ref().filter(|_| is_new) {
+            let (action, detail) = describe(&order.change);
+            store.record(action, &format!("operators/{name}"), &detail).await;
+        }
         Ok(self.survey(name, matches!(order.change, OperatorChange::End(_))).await)
     }
 
@@ -105,7 +110,7 @@ impl OperatorChanges {
                 match obstacle(&answer, &wanted, name, is_end) {
                     None => report.done.push(node.to_string()),
                     Some(why) if is_last || answer == Err(CallError::Unknown) => {
-                        report.failed.push(OperatorFailure { node: node.to_string(), reason: why })
+                        report.failed.push(OperatorFailure { node: node.to_string(), reason: why });
                     }
                     Some(_) => open.push(member),
                 }
@@ -116,15 +121,13 @@ impl OperatorChanges {
             .members
             .iter()
             .filter(|one| !one.state.is_live() && !view.is_replaced(one) && !view.is_revoked(one));
-        for (member, facts) in absent.filter_map(|member| Some((member, member.facts.as_ref()?))) {
-            if member.state == MemberState::Dead
-                && !facts.is_disposable()
-                && !self.state.tenants.is_pod(&facts.service)
-            {
-                let reason = "the mesh takes it for dead, but it may run".to_owned();
-                report.failed.push(OperatorFailure { node: facts.node.to_string(), reason });
+        let cut_off = cut_off::members(&view, |_| true).await;
+        for facts in absent.filter_map(|member| member.facts.as_ref()) {
+            let node = facts.node.to_string();
+            if cut_off.iter().any(|one| Arc::ptr_eq(one, facts)) {
+                report.failed.push(OperatorFailure { node, reason: cut_off::REASON.to_owned() });
             } else {
-                report.missed.push(facts.node.to_string());
+                report.missed.push(node);
             }
         }
         [&mut report.done, &mut report.missed, &mut report.older]
@@ -168,6 +171,16 @@ fn accepted(operators: &Operators, name: &str) -> Vec<String> {
     keys
 }
 
+fn describe(change: &OperatorChange) -> (Action, String) {
+    match change {
+        OperatorChange::Add(NewOperator { role, key, expires_at, .. }) => {
+            let until = expires_at.as_ref().map(|end| format!(" until {end}")).unwrap_or_default();
+            (Action::Added, format!("{role} with {key}{until}"))
+        }
+        OperatorChange::End(_) => (Action::Revoked, String::new()),
+    }
+}
+
 fn parse(new: &NewOperator) -> Result<Operator, Problem> {
     let expires_at = new.expires_at.as_deref().map(str::parse::<Stamp>).transpose();
     Ok(Operator {
@@ -178,6 +191,7 @@ fn parse(new: &NewOperator) -> Result<Operator, Problem> {
         expires_at: expires_at
             .map_err(|_| Problem::invalid("`expires_at` must be a time in RFC 3339"))?
             .map(Stamp::unix),
+        added_at: clock::wall_ms() / 1000,
         ended_at: None,
     })
 }

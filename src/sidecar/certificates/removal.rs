@@ -25,7 +25,7 @@ use outrigger_identity::{
 use outrigger_membership::{GossipKey, Handle, KeyringError, KeyringReport, RemovedMachine};
 use outrigger_process::{cut_off, state::AbsentMachine};
 use outrigger_rt::clock;
-use outrigger_store::{EmbeddedStore, Store};
+use outrigger_store::{EmbeddedStore, Store, events::Action};
 use outrigger_store_core::operator_command::{MembershipError, OperatorCommand};
 use outrigger_types::{Credential, counted};
 
@@ -95,7 +95,13 @@ impl Remover {
         if let Err(error @ RemovalError::Refused(_)) = left_store {
             return Err(error);
         }
-        let keys = self.lock_out(&target, request.force).await?;
+        let keys = self.lock_out(&target, request.force).await;
+        if let Some(store) = &self.store {
+            let unfinished = if keys.is_err() { "; not finished" } else { "" };
+            let detail = describe_ban(&target) + unfinished;
+            store.record(Action::Removed, &format!("members/{}", target.node), &detail).await;
+        }
+        let keys = keys?;
         report.steps.extend(target.spared().into_iter().chain([describe_ban(&target)]));
         report
             .steps

@@ -27,7 +27,7 @@ pub use self::{
     init::{InitArgs, init},
     invite::{InviteArgs, invite},
     join::{JoinArgs, join},
-    on_server::{operator_at_hand, sign_as_root},
+    on_server::sign_as_root,
     replication::{catch_up, confirm_replication, in_step_with_store, revoke_token},
     variables::configuration_file,
 };

@@ -26,11 +26,16 @@ pub fn sign_as_root(layout: &Layout, message: &[u8]) -> Option<Vec<u8>> {
     authority.sign_message(root, message).ok()
 }
 
-/// The active operator whose token the user of this command has, by the record of trust of the server with `config`. The
-/// token is looked for as by the other commands. [`Operator::author`] has its name for a history.
-pub fn operator_at_hand(config: &Config, layout: &Layout) -> Option<Operator> {
+/// The active operator whose token the user of this command has, by the record of trust of the server to which `directory`
+/// belongs. The token is looked for as by the other commands.
+pub(super) fn operator_at_hand(directory: &Path) -> Option<Operator> {
+    let directory = std::path::absolute(directory).ok()?;
+    let layouts = [Layout::find(None), Layout::below(directory.parent()?)].into_iter();
+    let (config, layout) = layouts
+        .filter(|layout| directory.starts_with(&layout.state))
+        .find_map(|layout| Some((read_configuration(&layout.file()).ok()?, layout)))?;
     let operators = Operators::new(config.admin.access.operator);
-    Trust::open(builtin(config).map(|builtin| &*builtin.dir), Roots::Recorded).inform(operators.clone());
+    Trust::open(builtin(&config).map(|builtin| &*builtin.dir), Roots::Recorded).inform(operators.clone());
     let named = std::env::var_os("OUTRIGGER_TOKEN_FILE").filter(|file| !file.is_empty()).map(PathBuf::from);
     let operator = |file: &Path| operators.active(OperatorKey::from_token(&read_token(file).ok()?)?);
     match named {

@@ -1,5 +1,5 @@
-//! What in the records of an authority ends although somebody still relies on it: the invitations of groups, and the time
-//! within which machines can return.
+//! What in the records of an authority ends although somebody still relies on it: the invitations of groups, the time
+//! within which machines can return, and the keys of operators.
 
 #[cfg(test)]
 mod tests;
@@ -14,15 +14,16 @@ use super::{
     state::{CaState, Invitation, Token},
 };
 use crate::expiring::Expiring;
+use outrigger_types::operator::Operator;
 
-/// The end of an invitation, or of the time within which a machine can return.
+/// The end of an invitation, of the time within which a machine can return, or of an operator's key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Deadline {
-    /// Which of the two.
+    /// Which of the three.
     pub kind: Expiring,
-    /// The ID of the invitation, or the name of the machine.
+    /// The ID of the invitation, or the name of the machine or the operator.
     pub name: String,
-    /// The service of either.
+    /// The service; empty for an operator.
     pub service: String,
     /// From when it is worth a warning.
     pub warn_from: Stamp,
@@ -30,6 +31,22 @@ pub struct Deadline {
     pub ends: Stamp,
     /// If the uses of an invitation run out: how many are left, and of how many.
     pub uses: Option<(u32, u32)>,
+}
+
+impl Deadline {
+    /// That of an active operator, unless its access was given only for a few days.
+    pub fn of_operator(operator: &Operator, now: Stamp) -> Option<Self> {
+        let ends = Stamp::from_unix(operator.expires_at.filter(|_| operator.is_active(now.unix()))?);
+        let lifetime = ends.since(Stamp::from_unix(operator.added_at));
+        (lifetime > BRIEF_ACCESS).then(|| Self {
+            kind: Expiring::Operator,
+            name: operator.name.to_string(),
+            service: String::new(),
+            warn_from: ends.minus(Expiring::Operator.notice(lifetime)),
+            ends,
+            uses: None,
+        })
+    }
 }
 
 impl Authority {
@@ -115,3 +132,5 @@ fn of_machines(state: &CaState, absent: &[(String, String)], period: Duration) -
 }
 
 const MIN_USES_OF_GROUP: u32 = 10;
+/// A week, and the time between the command and the server.
+const BRIEF_ACCESS: Duration = Duration::from_secs(7 * 24 * 3600 + 3600);

@@ -30,6 +30,8 @@ pub struct Operator {
     pub key: OperatorKey,
     /// The role.
     pub role: OperatorRole,
+    /// When it was added; 0 for `initial`.
+    pub added_at: u64,
     /// When the key expires.
     pub expires_at: Option<u64>,
     /// When it was ended.

@@ -115,6 +115,8 @@ impl Driver {
         let Some(request) = signatory.request else { return true };
         match (&*request.method, request.path()) {
             ("POST", "/v1/keyring") => {
+                // A request with the ticket of a server comes from there, and not from the service that it names.
+                let sender = sender.filter(|_| request.challenge.server_ticket.is_none());
                 let (body, service) = (request_body(&signed.change), sender.map(|one| one.id.service()));
                 request.has_content(RequestContent { body: body.as_bytes(), ..RequestContent::default() })
                     && self.operators.admits(&request, service.map(Option::unwrap_or_default), Duration::ZERO)

@@ -128,11 +128,11 @@ pub fn end(known: &[Operator], name: &str, now: Stamp) -> Result<Vec<Removal>, R
 
 /// An end stays exactly as long as the addition, so that no backup brings back only the addition while that is valid.
 fn entry(operator: &Operator) -> Removal {
-    let Operator { name, key, role, expires_at, ended_at } = operator;
+    let Operator { name, key, role, added_at, expires_at, ended_at } = operator;
     let time = |at: &Option<u64>| at.map_or_else(|| NEVER.to_owned(), |at| at.to_string());
     Removal {
         at: Stamp::from_unix(expires_at.unwrap_or(u64::MAX)).minus(REMOVAL_LIFETIME),
-        service: format!("{PREFIX}{name} {role} {key} {} {}", time(expires_at), time(ended_at)),
+        service: format!("{PREFIX}{name} {role} {key} {} {} {added_at}", time(expires_at), time(ended_at)),
         node: None,
         members: [].into(),
     }
@@ -150,6 +150,7 @@ fn parse(entry: &Removal) -> Option<Operator> {
         role: OperatorRole::parse(role).unwrap_or(OperatorRole::Reader),
         expires_at: time()?,
         ended_at: time()?,
+        added_at: time()??,
     })
 }
 
@@ -169,7 +170,14 @@ mod tests {
 
     fn operator(name: &str, number: usize, expires_at: Option<u64>) -> Operator {
         let key = OperatorKey::from_token(&format!("{number:064x}")).unwrap();
-        Operator { name: name.into(), key, role: OperatorRole::Admin, expires_at, ended_at: None }
+        Operator {
+            name: name.into(),
+            key,
+            role: OperatorRole::Admin,
+            added_at: NOW,
+            expires_at,
+            ended_at: None,
+        }
     }
 
     fn record(operators: &[Operator]) -> Record {

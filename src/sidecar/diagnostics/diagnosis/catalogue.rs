@@ -260,6 +260,8 @@ catalogue! {
         /// On a server: the invitation of a group of machines [expires soon or runs out of uses](certificates.md#what-expires), or has
         /// just done so.
         InvitationExpiring = "invitation-expiring", Warning, [], Logged, "", "";
+        /// On a server: the key of an operator [expires soon](certificates.md#what-expires).
+        OperatorExpiring = "operator-expiring", Warning, [], Logged, "", "";
         /// No server of the built-in authority renews the certificate. The message counts down to [its
         /// expiry](certificates.md#without-servers).
         CertificateNotRenewed = "certificate-not-renewed", Warning, [], Logged, "no server renews the certificate",

@@ -240,6 +240,7 @@ impl Mesh {
             key: OperatorKey::from_token(&token).expect("a token"),
             role: OperatorRole::Admin,
             expires_at: None,
+            added_at: 0,
             ended_at: None,
         });
         Credential { operator, proof: Proof::Token(Secret::new(&token)) }

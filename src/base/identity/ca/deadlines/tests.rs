@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::*;
 use crate::ca::{Fingerprint, TokenId, retention::forget_tokens};
-use outrigger_types::TrustDomain;
+use outrigger_types::{OperatorKey, TrustDomain, operator::OperatorRole};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -102,4 +102,25 @@ fn many_single_invitations_neither_pile_up_nor_displace_that_of_a_group() {
     assert!(tokens.len() == 100 && tokens.contains(&group));
     forget_tokens(&mut tokens, day(800));
     assert_eq!(tokens, []);
+}
+
+#[test]
+fn an_operator_is_announced_unless_its_access_is_brief_or_over() {
+    let warns_from = |added: u32, expires: Option<u32>, ended_at| {
+        let operator = Operator {
+            name: "ada".into(),
+            key: OperatorKey::from_token(&"1".repeat(64)).unwrap(),
+            role: OperatorRole::Reader,
+            added_at: day(added).unix(),
+            expires_at: expires.map(|end| day(end).unix()),
+            ended_at,
+        };
+        Deadline::of_operator(&operator, day(50)).map(|deadline| deadline.warn_from)
+    };
+    assert_eq!(
+        [warns_from(0, Some(90), None), warns_from(0, Some(365), None)],
+        [Some(day(72)), Some(day(335))]
+    );
+    let silent = [(0, None, None), (45, Some(52), None), (0, Some(50), None), (0, Some(90), Some(0))];
+    assert_eq!(silent.map(|(added, expires, ended)| warns_from(added, expires, ended)), [None; 4]);
 }

@@ -98,6 +98,7 @@ pub(super) fn expiries(found: &mut Findings<'_>) {
         let kind = match other.kind() {
             Expiring::Invitation => InvitationExpiring,
             Expiring::AbsentMachine => MemberExpiring,
+            Expiring::Operator => OperatorExpiring,
             // Sidecars go on using these.
             Expiring::Root | Expiring::RevocationList => CertificateExpiring,
             Expiring::Identity | Expiring::Certificate | Expiring::Intermediate => match other.key {
@@ -109,7 +110,7 @@ pub(super) fn expiries(found: &mut Findings<'_>) {
         };
         let finding = found.add(kind, Fact::Expiry(other));
         match kind {
-            InvitationExpiring => finding.subject(&other.subject),
+            InvitationExpiring | OperatorExpiring => finding.subject(&other.subject),
             MemberExpiring => finding.subject(&other.subject).about(&other.subject, &other.service),
             _ => finding
                 .subject(format!("{} {}", other.key.as_deref().unwrap_or("mtls"), other.subject).trim_end()),

@@ -240,6 +240,11 @@ an invitation ends soon:
   is: warning invitation-expiring
   says: [in 1d, outrigger invite pay, --revoke 5f1c]
 
+an operator's key ends soon:
+  seen: { certificates: { others: [{ kind: operator, subject: backup, ends: 87400 }] } }
+  is: warning operator-expiring
+  says: [in 1d, operators end backup]
+
 an invitation is used up:
   seen: { certificates: { others: [{ kind: invitation, subject: 5f1c, service: pay, ends: 900, uses: [0, 500] }] } }
   is: warning invitation-expiring

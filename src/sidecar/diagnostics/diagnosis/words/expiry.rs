@@ -22,6 +22,7 @@ pub(super) fn text(finding: &Finding<'_>, thing: &Expiry) -> String {
             let when = if left > 0 { "after that, " } else { "" };
             format!("the invitation {subject} for `{service}` {state}; {when}no machine can join with it")
         }
+        Expiring::Operator => format!("the key of the operator `{subject}` {end}"),
         Expiring::AbsentMachine if left == 0 => {
             format!(
                 "{subject} of `{service}` is absent, and has needed a new invitation since {}",
@@ -56,6 +57,9 @@ pub(super) fn remedy(thing: &Expiry) -> Option<String> {
         Expiring::RevocationList => Some(
             "have its issuer write a new list, as `outrigger ca crl --out FILE` does; until then the old one is used".to_owned(),
         ),
+        Expiring::Operator => Some(format!(
+            "if it still needs access, add a new key with `outrigger operators add`; then run `outrigger operators end {subject}`"
+        )),
         Expiring::AbsentMachine => None,
         Expiring::Identity | Expiring::Certificate | Expiring::Intermediate | Expiring::Root => {
             key.as_ref().map(|key| format!("replace what `{key}` names; the new certificates are used without a restart"))
