@@ -112,7 +112,7 @@ function history(selected) {
               cell: (row) => [
                 // Only a shared entry has versions to compare.
                 row.action
-                  ? h("span.name", row.key)
+                  ? h("span.name", {}, row.key)
                   : h("a.name", { href: linkHere({ revision: String(row.revision) }) }, row.key),
                 aside(row.values?.join(", ")),
                 aside(row.bundle?.message),

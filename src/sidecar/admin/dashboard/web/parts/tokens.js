@@ -25,7 +25,8 @@ function takeLogin() {
 }
 
 export function signIn() {
-  const hint = "Enter the login that `outrigger operators login` prints, or the value of `admin.token`. Only this tab keeps it.";
+  const hint =
+    "Enter the login that `outrigger operators login` prints, or the value of `admin.token`. Only this tab keeps it.";
   return h(
     "div.card.sign-in",
     {},
