@@ -25,6 +25,7 @@ pub mod recovery;
 mod run;
 mod status;
 mod status_streams;
+mod stdout;
 mod token;
 
 use std::process::ExitCode;

@@ -175,6 +175,19 @@ fn describe_rejection(status: u16, detail: &str) -> String {
 }
 
 impl AdminError {
+    /// Returns whether a retry may succeed.
+    pub const fn is_retryable(&self) -> bool {
+        match self {
+            Self::Unreachable(..) | Self::Unanswered(..) | Self::NoSidecar(..) => true,
+            Self::Rejected(status, _) => matches!(status, 503 | 504),
+            Self::Token(..)
+            | Self::PermissionDenied(_)
+            | Self::TokenWithheld(..)
+            | Self::Unsigned(_)
+            | Self::Invalid(_) => false,
+        }
+    }
+
     /// Returns the exit code.
     pub fn exit_code(&self) -> u8 {
         match self {

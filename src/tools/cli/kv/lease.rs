@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{json_line, parse_ttl, watch::is_retryable, write_stdout};
+use super::{json_line, parse_ttl, write_stdout};
 use outrigger_api::{
     Document as _, Received,
     store::{Grant, Lease},
@@ -95,7 +95,7 @@ fn keep_alive(args: &KeepAliveArgs) -> Result<(), Failure> {
             }
             // The lease may still be valid, so retry.
             Err(error)
-                if expires_at.is_some_and(|expires_at| clock::now() < expires_at) && is_retryable(&error) =>
+                if expires_at.is_some_and(|expires_at| clock::now() < expires_at) && error.is_retryable() =>
             {
                 Failure::from(error).report();
                 RETRY_DELAY

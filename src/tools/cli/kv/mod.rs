@@ -8,17 +8,15 @@ mod remove;
 #[cfg(test)]
 mod tests;
 mod transfer;
-pub(crate) mod watch;
+mod watch;
 mod write;
 
-use std::{
-    io::{self, Write as _},
-    time::Duration,
-};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::stdout::write_stdout;
 use outrigger_admin::base64;
 use outrigger_api::{
     Received,
@@ -82,12 +80,6 @@ pub(super) fn kv(command: &KvCommand) -> Result<(), Failure> {
         KvCommand::Export(args) => transfer::export(args),
         KvCommand::Import(args) => transfer::import(args),
     }
-}
-
-/// Writes to standard output at once, for a reader that waits for it.
-pub(crate) fn write_stdout(text: &[u8]) -> Result<(), Failure> {
-    let mut stdout = io::stdout();
-    stdout.write_all(text).and_then(|()| stdout.flush()).map_err(Failure::stdout_closed)
 }
 
 /// Formats a document as JSON on one line, with its keys sorted.

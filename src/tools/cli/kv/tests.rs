@@ -12,7 +12,7 @@ use super::{
     encode_value, path,
     read::{format_table, row, text},
     transfer::{Imported, export_line, put_all},
-    watch::{format_change, is_retryable},
+    watch::format_change,
     write::{format_transaction, read_value},
 };
 use crate::Cli;
@@ -155,10 +155,10 @@ fn a_change_is_printed_on_one_line() {
 #[test]
 fn a_watch_retries_only_transient_errors() {
     let unreachable = AdminError::Unreachable("h:1".to_owned(), io::ErrorKind::ConnectionRefused.into());
-    assert!(is_retryable(&unreachable));
+    assert!(unreachable.is_retryable());
     let refused = |status| AdminError::Rejected(status, String::new());
-    assert!(is_retryable(&refused(503)) && is_retryable(&refused(504)));
-    assert!(!is_retryable(&refused(410)) && !is_retryable(&refused(401)) && !is_retryable(&refused(404)));
+    assert!(refused(503).is_retryable() && refused(504).is_retryable());
+    assert!(!refused(410).is_retryable() && !refused(401).is_retryable() && !refused(404).is_retryable());
 }
 
 #[test]

@@ -9,7 +9,7 @@ use outrigger_api::{
     store::{KeyChange, KeyChangeList, KeyValueList},
 };
 use outrigger_console::{
-    admin::{AdminArgs, AdminError, printable},
+    admin::{AdminArgs, printable},
     failure::Failure,
     output::Output,
 };
@@ -63,7 +63,7 @@ pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
                 write_stdout(lines.collect::<String>().as_bytes())?;
                 after = after.max(require_revision(response.list.revision)?);
             }
-            Err(error) if has_connected && is_retryable(&error) => {
+            Err(error) if has_connected && error.is_retryable() => {
                 if !is_disconnected {
                     Failure::from(error).report();
                 }
@@ -72,19 +72,6 @@ pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
             }
             Err(error) => return Err(error.into()),
         }
-    }
-}
-
-/// Returns whether a retry may succeed.
-pub(crate) fn is_retryable(error: &AdminError) -> bool {
-    match error {
-        AdminError::Unreachable(..) | AdminError::Unanswered(..) | AdminError::NoSidecar(..) => true,
-        AdminError::Rejected(status, _) => matches!(status, 503 | 504),
-        AdminError::Token(..)
-        | AdminError::PermissionDenied(_)
-        | AdminError::TokenWithheld(..)
-        | AdminError::Unsigned(_)
-        | AdminError::Invalid(_) => false,
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::format;
-use crate::kv::{watch::is_retryable, write_stdout};
+use crate::stdout::write_stdout;
 use outrigger_api::shared::{SharedLog, SharedLogItem};
 use outrigger_console::{
     admin::QueryArgs,
@@ -65,7 +65,7 @@ fn follow(QueryArgs { admin, output }: &QueryArgs, mut after: Option<u64>) -> Re
                     continue;
                 }
             }
-            Err(error) if has_connected && is_retryable(&error) => {
+            Err(error) if has_connected && error.is_retryable() => {
                 if !std::mem::replace(&mut is_disconnected, true) {
                     Failure::from(error).report();
                 }
