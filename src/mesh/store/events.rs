@@ -13,6 +13,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
+pub use super::owners::EVENTS_PREFIX;
 use super::{
     AUTHORITY_AUTHOR, Change, CommandResult, Key, Level, Lifetime, Operation, Readable as _, Revision, Store,
     StoreError, Transaction, Transactional as _,
@@ -24,9 +25,6 @@ use outrigger_rt::{
 };
 use outrigger_telemetry::{log::AUDIT, truncate_str};
 use outrigger_types::text_enum;
-
-/// The name of a server follows. The value is the list of the events that it has written last.
-pub const EVENTS_PREFIX: &str = "outrigger/events/";
 
 text_enum! {
     /// What was done.

@@ -14,7 +14,6 @@ use tokio::sync::{Mutex, MutexGuard};
 use self::shares::Shares;
 use super::{
     Command, Key, Kv, LeaseId, Lifetime, Operation, Outcome, Peers, Request, Transaction, Versioned,
-    events::EVENTS_PREFIX,
     protocol::StoreReply,
     raft::{LeadershipCheck, Node},
     records::{OPERATOR_TOKEN_HINT, RecordAccess, Requester},
@@ -35,6 +34,9 @@ use outrigger_types::SpiffeId;
 /// The client on whose behalf a sidecar writes the copy of its certificate authority, and its events. No client of the admin API has
 /// this name.
 pub const AUTHORITY_AUTHOR: &str = "authority";
+
+/// The name of a server follows. The value is the list of the events that it has written last.
+pub const EVENTS_PREFIX: &str = "outrigger/events/";
 
 /// The client on whose behalf a sidecar keeps alive or revokes a lease for a user who has only the keys of its service.
 pub const APPLICATION_AUTHOR: &str = "application";

@@ -16,8 +16,8 @@ use super::HistoryGap;
 use crate::{
     Change, Compacted, EmbeddedStore, Kv, Level, Page, Revision, Scan,
     backend::{Batch, Durability, Keys, Span, StorageBackend, Table},
-    events::EVENTS_PREFIX,
     files::{OpenFiles, SealedDisk},
+    owners::EVENTS_PREFIX,
     protocol::{self, Query, QueryResult},
     raft::Node,
 };
