@@ -276,7 +276,8 @@ routes:
       # status)
       headers: false
     mirror: # Default: none. One mirror, or a list of up to 16. Sends copies of requests to another service, and ignores its responses
-      service: payments # The service that gets the copies; example
+      service: api # The service that gets the copies; example
+      subset: { version: v2 } # Only its endpoints with these tags get them. Default: all endpoints; example
       percent: 5 # Percentage of requests, 0 to 100, such as 0.5. Default: 100. Bodies larger than 64KiB are not copied
     # With this section, the sidecar answers preflight requests, and replaces the `Access-Control-*` headers of responses.
     # Default: none
@@ -343,6 +344,9 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
     # The service of the mesh whose instances this service has, and whose identity they prove. It gives the same instances a
     # second name with other settings, such as another health check. Default: the name of this service; example
     instances_of: api
+    # Only the instances that have these tags are endpoints. With `instances_of`, this gives one version a name, and
+    # settings of its own. Default: all instances; example
+    subset: { version: v2 }
     # The protocol of the endpoints. `auto` uses HTTP/2 for gRPC, between sidecars of the mesh, and for other callers of HTTP/2 if
     # the endpoint speaks only that version. With `http2`, WebSockets use extended CONNECT if the endpoint supports it, and
     # otherwise HTTP/1.1. `tcp` forwards connections as a byte stream
@@ -653,6 +657,7 @@ intentions:
     # Required. The authorization service, which must be one of `services`. It receives the method, the path, the host,
     # X-Forwarded-For, -Proto and -Host, but no body; example
     service: api
+    subset: { version: v2 } # Only its endpoints with these tags are asked. Default: all endpoints; example
     path: /check # The prefix that the sidecar puts before the path of the request; example
     timeout: 200ms # Timeout for the whole check
     expected_statuses: [200] # Responses that allow the request; also ranges such as "200-299"

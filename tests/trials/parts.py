@@ -125,6 +125,7 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.OTHERS, "dashboard alone admin_token waiting large"),
         Entry(Lane.CLUSTERS, "dashboard pages"),
         Entry(Lane.CLUSTERS, "dashboard failures", limit_seconds=1200),
+        Entry(Lane.CLUSTERS, "versions"),
     ],
     "capture": [
         quick(Lane.OTHERS, "captured"),

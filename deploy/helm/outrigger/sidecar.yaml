@@ -38,6 +38,9 @@ sidecar:
     - { name: OUTRIGGER_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
     - { name: OUTRIGGER_ADDRESS, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
     - { name: OUTRIGGER_NODE_ADDRESS, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
+    # The first of these labels that the pod has becomes its tag `version`.
+    - { name: OUTRIGGER_LABEL_VERSION, valueFrom: { fieldRef: { fieldPath: "metadata.labels['version']" } } }
+    - { name: OUTRIGGER_LABEL_APP_VERSION, valueFrom: { fieldRef: { fieldPath: "metadata.labels['app.kubernetes.io/version']" } } }
     # The application shares the loopback addresses, but not this volume.
     - { name: OUTRIGGER_ADMIN, value: "unix:/var/lib/outrigger/admin.sock" }
     # The default is one for each core of the node.

@@ -57,7 +57,7 @@ pub use secret::Secret;
 pub use shown_path::{public_path, shown_path};
 pub use tags::{
     ADDRESS_TAGS, ALT_ADDRESS, CERTIFICATE_TAG, DISPOSABLE_TAG, METRICS_TAG, OPEN_PORTS, PORTS_TAG,
-    TRUST_TAG, Tags, ZONE, usual_metrics_address,
+    TRUST_TAG, Tags, VERSION_TAG, ZONE, usual_metrics_address,
 };
 pub use time::Mono;
 pub use versions::VersionTags;

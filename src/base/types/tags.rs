@@ -9,6 +9,9 @@ pub struct Tags(Arc<[(Box<str>, Box<str>)]>);
 /// Tag for the location of an endpoint: a cloud zone, a room, a rack.
 pub const ZONE: &str = "zone";
 
+/// Tag for the version of an application. Metrics, spans, logs and the status tell its values apart.
+pub const VERSION_TAG: &str = "version";
+
 /// Tag for a member's second address, of the other IP version.
 pub const ALT_ADDRESS: &str = "outrigger.also_at";
 
@@ -78,9 +81,22 @@ impl Tags {
         self.get(ZONE)
     }
 
+    /// Returns the value of the tag [`VERSION_TAG`].
+    pub fn version(&self) -> Option<&str> {
+        self.get(VERSION_TAG)
+    }
+
     /// Whether all of `required` are present; true if `required` is empty.
     pub fn contains_all(&self, required: &Self) -> bool {
         required.iter().all(|(name, value)| self.get(name) == Some(value))
+    }
+}
+
+/// `name=value`, joined by commas.
+impl std::fmt::Display for Tags {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut pairs = self.iter().enumerate();
+        pairs.try_for_each(|(at, (name, value))| write!(f, "{}{name}={value}", if at > 0 { "," } else { "" }))
     }
 }
 

@@ -293,6 +293,7 @@ pub(crate) fn entry(
         is_mutual: ends.is_mutual,
         started,
         queued: Duration::ZERO,
+        fault_delay_millis: 0,
         sent: started,
         answered: started,
         ended: now,

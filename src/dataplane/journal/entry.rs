@@ -35,6 +35,8 @@ pub struct Entry {
     pub started: Mono,
     /// How long it waited here for a slot or a first instance.
     pub queued: Duration,
+    /// The delay that its route has injected, also if its client has left before the end of that.
+    pub fault_delay_millis: u32,
     /// When its last attempt was sent, or its last wait ended if that is later.
     pub sent: Mono,
     /// When its response began, or else when it ended.

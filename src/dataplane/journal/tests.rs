@@ -22,6 +22,7 @@ fn entry(texts: &Texts<'_>, now: Mono) -> Entry {
         is_mutual: true,
         started: now,
         queued: Duration::ZERO,
+        fault_delay_millis: 0,
         sent: now,
         answered: now,
         ended: now,

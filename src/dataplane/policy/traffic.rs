@@ -7,6 +7,7 @@ use super::{
     balance::HashOn, cors::CorsParams, fault::FaultParams, idempotency::IdempotencyParams,
     limit::RateLimitParams, percent::Percent,
 };
+use outrigger_types::Tags;
 
 /// Optional features of a route. The default has none and costs a request nothing.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -35,6 +36,8 @@ pub struct TrafficParams {
 pub struct MirrorParams {
     /// Name of the service.
     pub service: Arc<str>,
+    /// The tags of the instances that get the copies; empty for all.
+    pub subset: Tags,
     /// Percentage of requests that are copied.
     pub percent: Percent,
 }

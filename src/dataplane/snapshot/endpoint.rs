@@ -27,7 +27,7 @@ use outrigger_policy::{
     outlier::ConsecutiveParams,
     slow_start,
 };
-use outrigger_telemetry::metrics::ClusterMetrics;
+use outrigger_telemetry::metrics::{ClusterMetrics, VersionMetrics};
 use outrigger_types::{Circuit, EjectionCause, EndpointAddress, EndpointState, Mono, Tags, short_duration};
 
 /// Identifies one endpoint of one service for the lifetime of the process; survives reloads.
@@ -425,6 +425,8 @@ pub struct Endpoint {
     pub service: Arc<str>,
     /// Metric handles of its service.
     pub metrics: Arc<ClusterMetrics>,
+    /// Metric handles of its version, if it has that tag.
+    pub version_metrics: Option<Arc<VersionMetrics>>,
     /// Its circuit breaker, outlier detection and slow start.
     pub protection: Arc<FailureProtection>,
 }

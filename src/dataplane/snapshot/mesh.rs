@@ -22,7 +22,7 @@ use outrigger_telemetry::{
     metrics::{ExtAuthzMetrics, HttpMetrics},
     trace::TraceParams,
 };
-use outrigger_types::{Direction, EndpointAddress, Live, SpiffeId};
+use outrigger_types::{Direction, EndpointAddress, Live, SpiffeId, Tags};
 
 /// The cell through which snapshots reach the data plane.
 pub type SnapshotCell = Arc<Live<MeshSnapshot>>;
@@ -273,6 +273,8 @@ impl MeshSnapshot {
 pub struct ExtAuthzParams {
     /// Name of the authorization service: a configured service that speaks HTTP.
     pub service: Arc<str>,
+    /// The tags of the instances that are asked; empty for all.
+    pub subset: Tags,
     /// Prefix for the path of a request; empty, or starts with a slash and does not end with one.
     pub path: Box<str>,
     /// Timeout for the whole authorization response.
@@ -298,6 +300,8 @@ pub struct ExtAuthz {
     pub params: ExtAuthzParams,
     /// The authorization service.
     pub cluster: Arc<Cluster>,
+    /// The subset of its endpoints.
+    pub selection: super::SelectionId,
     /// Counters.
     pub metrics: ExtAuthzMetrics,
 }

@@ -25,6 +25,8 @@ pub struct ClusterParams {
     pub source: EndpointSource,
     /// The service of the mesh whose instances it has, if that has another name.
     pub instances_of: Option<Arc<str>>,
+    /// The tags that an instance must have to be an endpoint; empty for all. It does not apply to [`EndpointSource::Dns`].
+    pub subset: Tags,
     /// Protocol of its endpoints.
     pub protocol: Protocol,
     /// TLS of its connections.

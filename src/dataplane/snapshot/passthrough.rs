@@ -142,6 +142,7 @@ impl Passthrough {
             cluster: Arc::clone(service),
             service: Arc::clone(&self.cluster.params.name),
             metrics: Arc::clone(&self.cluster.metrics),
+            version_metrics: None,
             protection: Arc::new(protection),
         });
         let params = Arc::clone(&self.cluster.params);

@@ -146,6 +146,8 @@ pub struct Fault {
 pub struct Mirror {
     /// The service.
     pub cluster: Arc<Cluster>,
+    /// The subset of its endpoints.
+    pub selection: SelectionId,
     /// Timeout of a copy: that of the route, or else that of this service.
     pub timeout: Option<Duration>,
     /// Share of the requests that are mirrored.

@@ -36,7 +36,7 @@ use outrigger_snapshot::{
 };
 use outrigger_telemetry::metrics::{
     ClusterMetrics, ConcurrencyMetrics, ExtAuthzMetrics, FaultMetrics, HttpMetrics, MirrorMetrics,
-    PassthroughMetrics, RateLimitMetrics, Registry, SlotMetrics, TcpMetrics,
+    PassthroughMetrics, RateLimitMetrics, Registry, SlotMetrics, TcpMetrics, VersionMetrics,
 };
 use outrigger_types::{Direction, EndpointAddress, Mono, Tags};
 
@@ -139,12 +139,16 @@ pub(super) fn detached_route(
     builder.route(route, &clusters)
 }
 
-/// The tags by which routes and TCP listeners select endpoints, by service.
+/// The tags by which routes, mirrors, listeners and external authorization select endpoints, by service.
 fn subsets(params: &DirectoryParams) -> FxHashMap<&Arc<str>, Vec<Tags>> {
     let mut subsets: FxHashMap<&Arc<str>, Vec<Tags>> = FxHashMap::default();
     let targets = params.routes.iter().flat_map(|route| route.targets());
     let of_listeners = params.tcp_subsets.iter().map(|(service, subset)| (service, subset));
+    let mirrors = params.routes.iter().flat_map(|route| &route.traffic.mirrors);
     let selected = targets.map(|target| (&target.service, &target.subset)).chain(of_listeners);
+    let selected = selected
+        .chain(mirrors.map(|mirror| (&mirror.service, &mirror.subset)))
+        .chain(params.ext_authz.iter().map(|authz| (&authz.service, &authz.subset)));
     for (service, subset) in selected.filter(|(_, subset)| !subset.is_empty()) {
         let known = subsets.entry(service).or_default();
         if !known.contains(subset) {
@@ -203,6 +207,10 @@ impl Builder<'_> {
                 known.map(|known| known.endpoints.clone()).unwrap_or_default()
             }
         };
+        if matches!(params.source, EndpointSource::Static(_) | EndpointSource::Named { .. }) {
+            // Discovery has done this for members, before it chose those of last resort.
+            found.retain(|endpoint| endpoint.tags.contains_all(&params.subset));
+        }
         found.sort_by(|one, other| one.address.cmp(&other.address));
         found.dedup_by(|one, other| one.address == other.address);
         if matches!(params.balance, BalanceParams::JumpHash(_)) {
@@ -229,6 +237,8 @@ impl Builder<'_> {
             .health_check
             .as_ref()
             .is_some_and(|check| params.only_healthy || (local && check.port.is_some()));
+        let side = if local { Direction::Inbound } else { Direction::Outbound };
+        let version_metrics = |tag: &str| VersionMetrics::resolve(self.registry, side, &params.name, tag);
         let mut endpoints: Vec<Arc<Endpoint>> = found
             .into_iter()
             .map(|endpoint| {
@@ -246,6 +256,7 @@ impl Builder<'_> {
                     endpoint_live.warm_up(discovered_at);
                 }
                 Arc::new(Endpoint {
+                    version_metrics: endpoint.tags.version().map(version_metrics),
                     alternate: endpoint.alternate,
                     serves_external_clients,
                     on_behalf_of: None,
@@ -419,7 +430,14 @@ impl Builder<'_> {
             let cluster = find(clusters, &mirror.service)?;
             let metrics = MirrorMetrics::resolve(self.registry, &mirror.service);
             let timeout = timeout_at(&cluster.params.calls);
-            Some(Mirror { cluster: Arc::clone(cluster), timeout, percent: mirror.percent, metrics })
+            let selection = cluster.subset(&mirror.subset);
+            Some(Mirror {
+                cluster: Arc::clone(cluster),
+                selection,
+                timeout,
+                percent: mirror.percent,
+                metrics,
+            })
         });
         let (sticky, max_request_bytes, idempotency) =
             (sticky.clone(), *max_request_bytes, idempotency.clone());
@@ -511,7 +529,8 @@ impl Builder<'_> {
         let ext_authz = ext_authz.as_ref().and_then(|params| {
             let cluster = find(clusters, &params.service)?;
             let metrics = ExtAuthzMetrics::resolve(self.registry);
-            Some(ExtAuthz { params: params.clone(), cluster: Arc::clone(cluster), metrics })
+            let selection = cluster.subset(&params.subset);
+            Some(ExtAuthz { params: params.clone(), cluster: Arc::clone(cluster), selection, metrics })
         });
         let (has_all_ports, replaces) = (local.all_ports, replaces.clone());
         let related_services = self.inputs.params.related_services.clone();

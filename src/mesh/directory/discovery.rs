@@ -105,6 +105,7 @@ impl Discovery {
         let demand = Demand {
             routes: &params.routes,
             tcp_subsets: &params.tcp_subsets,
+            authorizer: params.ext_authz.as_ref(),
             versions: Some(&params.versions),
         };
         let DiscoveredEndpoints { mut instances, mismatches } =

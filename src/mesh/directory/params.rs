@@ -18,7 +18,7 @@ use outrigger_snapshot::{
     ClusterParams, EndpointParams, EndpointSource, ExtAuthzParams, HealthCheckParams, Limits,
     PassthroughParams, Protocol, SubsetFallback, UpstreamTlsParams, VersionSplit,
 };
-use outrigger_types::{EndpointAddress, Tags, TrustDomain, kubernetes::namespace_of};
+use outrigger_types::{EndpointAddress, Tags, TrustDomain, VERSION_TAG, kubernetes::namespace_of};
 
 /// Configuration of the snapshot.
 #[derive(Clone, Debug)]
@@ -186,10 +186,13 @@ impl LocalServiceParams {
 
     /// The application as a service with one endpoint, or with none if there is no application.
     pub(super) fn cluster(&self) -> ClusterParams {
+        let tags = Tags::new(self.tags.version().map(|version| (VERSION_TAG.to_owned(), version.to_owned())));
+        let endpoint = |address| EndpointParams { tags: tags.clone(), ..EndpointParams::new(address) };
         ClusterParams {
             name: Arc::clone(&self.name),
-            source: EndpointSource::Static(self.address.iter().cloned().map(EndpointParams::new).collect()),
+            source: EndpointSource::Static(self.address.iter().cloned().map(endpoint).collect()),
             instances_of: None,
+            subset: Tags::default(),
             protocol: self.protocol,
             tls: UpstreamTlsParams::Disabled,
             send_proxy: None,

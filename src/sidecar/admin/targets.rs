@@ -63,8 +63,13 @@ fn metrics_address(gossip: SocketAddr, facts: &Facts) -> Option<SocketAddr> {
 }
 
 fn target(address: SocketAddr, facts: &Facts) -> ScrapeTarget {
-    let labels =
-        [("service", Some(&*facts.service)), ("node", Some(&*facts.node)), ("zone", facts.tags.zone())];
+    let labels = [
+        ("service", Some(&*facts.service)),
+        ("node", Some(&*facts.node)),
+        ("zone", facts.tags.zone()),
+        // Not `version`: in metrics, that is the version of the called service, or the release of the sidecar.
+        ("app_version", facts.tags.version()),
+    ];
     let labels = labels.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned())));
     ScrapeTarget { targets: vec![address.to_string()], labels: labels.collect_map() }
 }

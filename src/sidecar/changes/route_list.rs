@@ -26,6 +26,7 @@ pub(super) fn list(snapshot: &MeshSnapshot, running: Running) -> RouteList {
             path: row.path,
             conditions: row.conditions,
             action: action(params, bundle, row.route),
+            side_effects: config::side_effects(bundle, row.route),
             timeout_seconds: timeout.map(|timeout| timeout.as_secs_f64()),
             hits: built.map_or(0, |route| route.hits.load(Relaxed)),
         })
@@ -54,6 +55,7 @@ fn routes_by_name(snapshot: &MeshSnapshot, bundle: &Config, configured: &Configu
             host: if host.contains('.') { format!("{host}.mesh") } else { host.to_string() },
             path: "any".to_owned(),
             conditions: String::new(),
+            side_effects: Vec::new(),
             action: RouteItemAction { forward: Some(vec![target]), ..RouteItemAction::default() },
             timeout_seconds: service
                 .and_then(|service| service.calls.timeout)

@@ -71,7 +71,7 @@ pub use overlay::{
 };
 pub use parse::{load, obsolete_keys, parse};
 pub use ports_only::load_ports;
-pub use precedence::{masked_targets, precedence, routes_in_order};
+pub use precedence::{masked_targets, precedence, routes_in_order, side_effects};
 pub use report::Severity;
 pub use sections::otel_variables::span_batches;
 pub use settings::SETTINGS_VARIABLE;

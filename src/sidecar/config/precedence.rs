@@ -7,8 +7,11 @@ use super::{
     mask::{MASK, is_secret_header},
 };
 use outrigger_api::shared::RouteTarget;
-use outrigger_policy::route::{Action, PrecedenceRow, RouteParams, RouteTable, Target, ValueMatch};
-use outrigger_types::{CollectMap as _, is_unsafe_char};
+use outrigger_policy::{
+    percent::Percent,
+    route::{Action, PrecedenceRow, RouteParams, RouteTable, Target, ValueMatch},
+};
+use outrigger_types::{CollectMap as _, is_unsafe_char, short_duration};
 
 /// Formats one line per route and host, highest precedence first: rank, name, host, path, other conditions.
 pub fn routes_in_order(bundle: &Config) -> String {
@@ -60,6 +63,33 @@ pub fn masked_targets(bundle: &Config, index: usize, targets: &[Target]) -> Vec<
         RouteTarget { service, weight: *weight, subset: subset.iter().map(tag).collect_map() }
     };
     targets.iter().map(describe).collect()
+}
+
+/// Describes the faults and mirrors of the route at `index` of `bundle`, with substituted values masked.
+pub fn side_effects(bundle: &Config, index: usize) -> Vec<String> {
+    let Some(traffic) = bundle.directory.routes.get(index).map(|route| &route.traffic) else {
+        return Vec::new();
+    };
+    let share = |percent: Percent| match percent == Percent::ALL {
+        true => String::new(),
+        false => format!(" for {}%", percent.get()),
+    };
+    let mut all = Vec::new();
+    if let Some(fault) = &traffic.fault {
+        let share = share(fault.percent);
+        all.extend(fault.delay.map(|delay| ("fault", format!("delay {}{share}", short_duration(delay)))));
+        all.extend(fault.abort.map(|status| ("fault", format!("abort {}{share}", status.as_u16()))));
+        all.extend(fault.headers.then(|| ("fault", "faults that clients ask for".to_owned())));
+    }
+    for mirror in &traffic.mirrors {
+        let subset = if mirror.subset.is_empty() { String::new() } else { format!(" ({})", mirror.subset) };
+        all.push(("mirror", format!("mirror to {}{subset}{}", mirror.service, share(mirror.percent))));
+    }
+    let shown = |(key, text): (&str, String)| {
+        let pointer = format!("/routes/{index}/{key}");
+        if bundle.masked.iter().any(|one| one.starts_with(&pointer)) { format!("{key} {MASK}") } else { text }
+    };
+    all.into_iter().map(shown).collect()
 }
 
 /// Returns the rows of `table`, which has the routes of `bundle`, with substituted and secret values masked.

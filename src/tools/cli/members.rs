@@ -21,6 +21,7 @@ use outrigger_console::{
     output::print_text,
 };
 use outrigger_membership::MemberState;
+use outrigger_types::VERSION_TAG;
 
 /// List the members of the mesh, or remove a machine
 #[derive(clap::Args, Debug)]
@@ -173,10 +174,10 @@ fn matches_filters(item: &MeshMember, filters: &[MemberFilter]) -> bool {
 }
 
 fn text(list: &ReceivedList, shape: ListFormat) -> String {
-    let [node, service, address, state, since, zone, version, ..] = COLUMNS;
+    let [node, service, address, state, since, zone, version, sidecar, ..] = COLUMNS;
     let mut text = match shape {
         ListFormat::Text | ListFormat::Json => {
-            table(list, [node, service, address, state, since, zone, version])
+            table(list, [node, service, address, state, since, zone, version, sidecar])
         }
         ListFormat::Wide => table(list, COLUMNS),
     };
@@ -197,8 +198,8 @@ fn text(list: &ReceivedList, shape: ListFormat) -> String {
 /// Column of the table: heading, and value for a member.
 type Column = (&'static str, fn(&MeshMember) -> String);
 
-/// Columns of the wide table; the normal one has the first seven.
-const COLUMNS: [Column; 14] = [
+/// Columns of the wide table; the normal one has the first eight.
+const COLUMNS: [Column; 15] = [
     // Members that have not announced their name yet are shown by ID.
     ("NODE", |item| cell(item.node.as_ref().unwrap_or(&item.id))),
     ("SERVICE", |item| optional_cell(item.service.as_deref())),
@@ -209,7 +210,8 @@ const COLUMNS: [Column; 14] = [
     }),
     ("SINCE", |item| format_age(item.since_seconds as u64)),
     ("ZONE", |item| optional_cell(item.zone.as_deref())),
-    ("VERSION", |item| optional_cell(item.version.as_deref())),
+    ("VERSION", |item| optional_cell(item.tags.as_ref().and_then(|tags| tags.get(VERSION_TAG)))),
+    ("SIDECAR", |item| optional_cell(item.version.as_deref())),
     ("ENDPOINT", |item| optional_cell(item.endpoint.as_deref())),
     ("INCARNATION", |item| item.incarnation.to_string()),
     ("RTT", |item| or_dash(item.round_trip_seconds.map(|took| format!("{:.1}ms", took * 1e3)))),
@@ -272,10 +274,10 @@ mod tests {
     #[test]
     fn members_are_printed_as_a_table() {
         let expected = "\
-NODE              SERVICE  ADDRESS         STATE    SINCE  ZONE  VERSION
-api-1             api      10.0.0.1:7946   alive    2h     a     0.1.0
-web-10            web      [fd00::2]:7946  suspect  0s     -     0.1.0
-0000000000000003  -        10.0.0.3:7946   dead     1m     -     -
+NODE              SERVICE  ADDRESS         STATE    SINCE  ZONE  VERSION  SIDECAR
+api-1             api      10.0.0.1:7946   alive    2h     a     v2       0.1.0
+web-10            web      [fd00::2]:7946  suspect  0s     -     -        0.1.0
+0000000000000003  -        10.0.0.3:7946   dead     1m     -     -        -
 ";
         assert_eq!(text(&parse(&list()), ListFormat::Text), expected);
     }
@@ -291,7 +293,7 @@ web-10            web      [fd00::2]:7946  suspect  0s     -     0.1.0
     fn wide_output_adds_the_remaining_columns() {
         let output = text(&parse(&list()), ListFormat::Wide);
         let ends: Vec<_> =
-            output.lines().map(|line| line.split("  VERSION").last().unwrap_or_default()).collect();
+            output.lines().map(|line| line.split("  SIDECAR").last().unwrap_or_default()).collect();
         assert_eq!(
             ends[0],
             "  ENDPOINT        INCARNATION  RTT    ROUTABLE     SUSPECTED-BY            TAGS               HEALTH"

@@ -279,7 +279,7 @@ fn format_running(status: &RunningStatus) -> String {
     ];
     let mut lines = vec![
         ("state", cell(&status.state)),
-        ("service", cell(&status.service)),
+        ("service", super::observe::with_version(&cell(&status.service), status.app_version.as_ref())),
         ("identity", identity(status.identity.as_ref())),
         ("version", cell(&status.version)),
         ("started", cell(&status.started_at)),

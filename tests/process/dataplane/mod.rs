@@ -66,4 +66,5 @@ mod traffic_controls;
 mod transparent;
 mod upgrade_bodies;
 mod upstream_failures;
+mod versions;
 mod websocket_h2;

@@ -71,6 +71,8 @@ pub struct RequestHop {
     pub at: String,
     /// Name of the sidecar.
     pub node: String,
+    /// The tag `version` of its application.
+    pub version: Option<String>,
     /// `inbound` or `outbound`.
     pub direction: String,
     /// The calling service; `anonymous` for a client without an identity.
@@ -115,6 +117,8 @@ pub struct RequestHop {
     pub send_ms: f64,
     /// The part of `send_ms` in which it waited at this sidecar for a slot or a first instance.
     pub queue_ms: f64,
+    /// The part of `send_ms` that the `fault` of its route has added.
+    pub fault_delay_ms: f64,
     /// The part of `duration_ms` spent waiting for the response headers.
     pub wait_ms: f64,
     /// The part of `duration_ms` after the response headers.
@@ -147,6 +151,8 @@ pub struct RequestAttempt {
     pub endpoint: String,
     /// The member at that address.
     pub node: Option<String>,
+    /// The tag `version` of the endpoint.
+    pub version: Option<String>,
     /// The status of the response, or the reason why there was none.
     pub result: String,
     /// Duration of the attempt.

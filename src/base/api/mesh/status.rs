@@ -45,6 +45,8 @@ pub struct Cause {
     pub nodes: Vec<String>,
     /// The service of the first member in `nodes`.
     pub service: String,
+    /// Set if `nodes` are all instances of this version of `service`, and the service has other versions.
+    pub version: Option<String>,
     /// Description of the problem.
     pub text: String,
     /// How to fix it.
@@ -96,6 +98,8 @@ pub struct MemberStatus {
     pub service: String,
     /// Release of its sidecar.
     pub version: String,
+    /// The tag `version` of its application.
+    pub app_version: Option<String>,
     /// As in its status: `ready`, `starting`, `draining`, `overloaded` or `certificate_invalid`.
     pub state: String,
     /// Hash of its configuration file.
@@ -126,6 +130,8 @@ pub struct ServiceStatus {
 pub struct InstanceStatus {
     /// Name of the member, or else the address.
     pub name: String,
+    /// Its tag `version`, if that is known.
+    pub version: Option<String>,
     /// Its address for requests.
     pub address: Option<String>,
     /// `healthy`, `affected` (by the problem of a service that it calls), `degraded`, `down`, `draining` or `unknown`.

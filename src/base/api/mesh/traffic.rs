@@ -48,6 +48,15 @@ pub struct TrafficRow {
     pub route: Option<String>,
     /// The member or address of the last attempt, empty if there was none; null unless `by=instance`.
     pub instance: Option<String>,
+    /// The tag `version` of the called instances; null if they have none, or not all the same.
+    pub version: Option<String>,
+    /// If they differ in that tag, the parts of this row, by version. The part without a version has the calls that reached no
+    /// instance or one without the tag, and those that sidecars of release 0.5 count.
+    pub versions: Vec<TrafficRow>,
+    /// Like `version`, for the callers. Null if only the called sidecars count the calls.
+    pub caller_version: Option<String>,
+    /// Like `versions`, for the callers. Each part has `versions` of its own.
+    pub caller_versions: Vec<TrafficRow>,
     /// Requests per second.
     pub rate: f64,
     /// Requests that ended in the window.

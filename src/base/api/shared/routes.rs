@@ -42,9 +42,11 @@ pub struct RouteItem {
     pub conditions: String,
     /// What it does with a request.
     pub action: RouteItemAction,
+    /// Its faults and mirrors, in words, such as `delay 7s for 10%`.
+    pub side_effects: Vec<String>,
     /// Timeout of a request.
     pub timeout_seconds: Option<f64>,
-    /// Requests that it has matched.
+    /// Requests that it has matched at this sidecar. `/v1/mesh/traffic?by=route` has those of the whole mesh.
     pub hits: u64,
 }
 

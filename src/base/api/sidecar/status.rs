@@ -33,6 +33,8 @@ impl Document for Status {
 pub struct RunningStatus {
     /// Release of the sidecar.
     pub version: String,
+    /// The tag `version` of its application.
+    pub app_version: Option<String>,
     /// Name of its service.
     pub service: String,
     /// `ready`, `starting`, `draining`, `overloaded` or `certificate_invalid`.

@@ -30,6 +30,8 @@ text_enum! {
         Service = "service",
         /// Endpoint of the last attempt.
         Endpoint = "endpoint",
+        /// The tag `version` of that endpoint.
+        Version = "version",
         /// How a TCP connection ended.
         Result = "result",
         /// Status.

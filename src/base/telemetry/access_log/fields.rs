@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::LogFormat;
-use outrigger_types::{EndpointAddress, is_unsafe_char};
+use outrigger_types::{EndpointAddress, Tags, is_unsafe_char};
 
 /// Maximum length of a host or path; the rest is replaced by `…`.
 const MAX_FIELD: usize = 2048;
@@ -100,6 +100,10 @@ impl Fields<'_> {
         if let Some(value) = value {
             self.text(key, value.to_string().as_bytes());
         }
+    }
+
+    pub(super) fn version(&mut self, key: &str, tags: Option<&Tags>) {
+        self.optional_text(key, tags.and_then(Tags::version).unwrap_or_default());
     }
 
     pub(super) fn address(&mut self, key: &str, value: Option<IpAddr>) {

@@ -82,6 +82,7 @@ fn write_field(fields: &mut Fields<'_>, record: &AccessRecord<'_>, field: Field)
         Field::Route => fields.text(name, record.route.as_bytes()),
         Field::Service => fields.text(name, record.service.as_bytes()),
         Field::Endpoint => fields.endpoint(name, record.endpoint),
+        Field::Version => fields.version(name, record.tags),
         Field::Status => fields.number(name, Some(record.status.into())),
         Field::GrpcStatus => fields.number(name, record.grpc_status.map(|status| status.code().into())),
         Field::Flag => fields.token(name, record.flag.as_str().as_bytes()),

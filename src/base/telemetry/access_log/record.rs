@@ -9,7 +9,7 @@ use http::Version;
 
 use super::CapturedHeaders;
 use crate::trace::TraceId;
-use outrigger_types::{Direction, EndpointAddress, Flag, GrpcStatus, Hop};
+use outrigger_types::{Direction, EndpointAddress, Flag, GrpcStatus, Hop, Tags};
 
 /// Why a request was rejected or failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +41,8 @@ pub struct AccessRecord<'a> {
     pub service: &'a str,
     /// Endpoint of the last attempt.
     pub endpoint: Option<&'a EndpointAddress>,
+    /// The tags of that endpoint.
+    pub tags: Option<&'a Tags>,
     /// Status that was sent; 0 if none was.
     pub status: u16,
     /// Status of a gRPC call; `None` if there was none or the request is no gRPC call.

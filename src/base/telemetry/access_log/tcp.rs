@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{field::Field, fields::Fields};
-use outrigger_types::{Direction, EndpointAddress};
+use outrigger_types::{Direction, EndpointAddress, Tags};
 
 /// One finished TCP connection.
 #[derive(Clone, Copy, Debug)]
@@ -23,6 +23,8 @@ pub struct TcpRecord<'a> {
     pub service: &'a str,
     /// Endpoint of the last attempt.
     pub endpoint: Option<&'a EndpointAddress>,
+    /// The tags of that endpoint.
+    pub tags: Option<&'a Tags>,
     /// How the connection ended: one of a fixed set of words.
     pub result: &'static str,
     /// Why connecting to an endpoint failed; empty if it succeeded or was not tried.
@@ -55,6 +57,7 @@ pub(super) fn write_field(fields: &mut Fields<'_>, record: &TcpRecord<'_>, field
         Field::ServerName => fields.text(name, record.server_name.as_bytes()),
         Field::Service => fields.text(name, record.service.as_bytes()),
         Field::Endpoint => fields.endpoint(name, record.endpoint),
+        Field::Version => fields.version(name, record.tags),
         Field::Result => fields.token(name, record.result.as_bytes()),
         Field::Reason => fields.optional_text(name, record.reason),
         Field::BytesIn => fields.number(name, Some(record.bytes_in)),

@@ -40,6 +40,7 @@ fn record() -> AccessRecord<'static> {
         route: "shop/all",
         service: "shop",
         endpoint: None,
+        tags: None,
         status: 200,
         grpc_status: None,
         flag: Flag::None,

@@ -55,7 +55,7 @@ pub(super) const fn micros<const N: usize>(mut bounds: [u64; N]) -> [u64; N] {
 
 /// Half a millisecond to ten seconds. Calls within a mesh take a few milliseconds, so larger first buckets would hide
 /// all differences.
-const REQUEST: &[u64] = &micros([
+pub(super) const REQUEST: &[u64] = &micros([
     500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
     5_000_000, 10_000_000,
 ]);

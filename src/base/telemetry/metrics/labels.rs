@@ -10,7 +10,7 @@ use outrigger_types::{Direction, Mono};
 pub(super) const OVERFLOW: &str = "__overflow__";
 
 /// Series of a removed route or service are shown for this long, so that their final values are scraped.
-const RETENTION_PERIOD: Duration = Duration::from_secs(5 * 60);
+pub(super) const RETENTION_PERIOD: Duration = Duration::from_secs(5 * 60);
 
 /// A full family may still create this many label sets from values that are fixed in the code, so that errors stay
 /// visible by status when services no longer are.

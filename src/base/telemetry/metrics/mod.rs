@@ -29,6 +29,7 @@ mod tcp;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod version;
 
 use std::{
     collections::BTreeMap,
@@ -68,6 +69,7 @@ pub use self::{
     },
     tcp::{PassthroughMetrics, PassthroughResult, TcpMetrics, TcpResult},
     tls::{CaCopyMetrics, CaMetrics, CaRequest, CaResult, CertificateMetrics, TlsMetrics},
+    version::{VersionMetrics, VersionResult},
 };
 pub use tasks::CountedTasks;
 
@@ -108,6 +110,7 @@ struct RegistryState {
     is_watching: bool,
     /// By service: the step of its canary, and the counters, which snapshots own.
     versions: FxHashMap<Arc<str>, (Arc<str>, Weak<VersionRequests>)>,
+    version_series: version::VersionSeries,
     clusters: FxHashMap<Arc<str>, Arc<ClusterMetrics>>,
     /// The handle of all services beyond the limit of series.
     overflow_cluster: Option<Arc<ClusterMetrics>>,
@@ -160,7 +163,9 @@ impl Registry {
     /// Sets the routes and services in use from `now` on. Series of others disappear after five minutes, and return
     /// with their old values if their labels do.
     pub fn retain(&self, live: &LiveLabels, now: Mono) {
-        self.lock().retention.retain(live, now);
+        let mut state = self.lock();
+        state.retention.retain(live, now);
+        state.version_series.expire(now);
     }
 
     /// Renders all series in the Prometheus text format. Takes milliseconds and reads /proc: not for the data plane.
@@ -180,11 +185,12 @@ impl Registry {
 
     fn render_with(&self, now: Mono, exemplars: Exemplars) -> String {
         self.counter(&family::LOG_DROPPED, &[]).absolute(crate::log::dropped());
-        let (hidden, config) = {
-            let state = self.lock();
+        let (hidden, config, versions) = {
+            let mut state = self.lock();
+            state.version_series.expire(now);
             state.counters.values().for_each(|counter| counter.publish());
             state.gauges.values().for_each(|gauge| gauge.publish());
-            (state.retention.hidden(now), state.config.clone())
+            (state.retention.hidden(now), state.config.clone(), state.version_series.clone())
         };
         let mut text = self.renderer.render();
         if !hidden.is_empty() {
@@ -194,6 +200,7 @@ impl Registry {
             config.render(&mut text);
         }
         self.render_histograms(&mut text, &hidden, exemplars);
+        versions.render(&mut text, exemplars);
         process::render(&mut text);
         tasks::render(&mut text);
         text
@@ -366,7 +373,13 @@ fn all_families() -> impl Iterator<Item = &'static Family> {
         family::FAMILIES.iter().chain(failures::FAMILIES).chain(protection::FAMILIES).chain(queue::FAMILIES);
     let access = access::FAMILIES.iter().chain(tls::FAMILIES).chain(peers::FAMILIES);
     let mesh = gossip::FAMILIES.iter().chain(store::FAMILIES);
-    requests.chain(access).chain(mesh).chain(control::FAMILIES).chain(spans::FAMILIES).copied()
+    requests
+        .chain(access)
+        .chain(mesh)
+        .chain(control::FAMILIES)
+        .chain(spans::FAMILIES)
+        .chain(version::FAMILIES)
+        .copied()
 }
 
 fn key(family: &Family, labels: &Labels) -> Key {

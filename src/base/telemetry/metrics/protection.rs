@@ -73,20 +73,26 @@ impl RateLimitMetrics {
 /// Injected faults of one route.
 #[derive(Debug)]
 pub struct FaultMetrics {
-    delays: metrics::Counter,
+    delays: Arc<HotCounter>,
     aborts: metrics::Counter,
 }
 
 impl FaultMetrics {
     /// Returns the shared handle of the route `route`.
     pub fn resolve(registry: &Registry, route: &str) -> Arc<Self> {
-        let fault = |kind| registry.counter(&FAULTS, &[("route", route), ("kind", kind)]);
-        Arc::new(Self { delays: fault("delay"), aborts: fault("abort") })
+        let labels = |kind| [("route", route), ("kind", kind)];
+        let delays = registry.hot_counter(&FAULTS, &labels("delay"));
+        Arc::new(Self { delays, aborts: registry.counter(&FAULTS, &labels("abort")) })
     }
 
     /// Counts a delayed request.
     pub fn record_delay(&self) {
-        self.delays.increment(1);
+        self.delays.add(1);
+    }
+
+    /// The requests whose delay has begun, since the start of the process.
+    pub fn delays(&self) -> u64 {
+        self.delays.value()
     }
 
     /// Counts an aborted request.

@@ -100,6 +100,10 @@ pub struct AttemptSpan<'a> {
     pub resend_count: usize,
     /// `IP:PORT`, or `unix:PATH`; empty if unknown.
     pub endpoint: &'a str,
+    /// The member or host behind `endpoint`; empty if it has no name.
+    pub node: &'a str,
+    /// The tag `version` of `endpoint`; empty if it has none.
+    pub version: &'a str,
     /// Status of the response; 0 if there was none.
     pub status: u16,
     /// gRPC status.
@@ -223,6 +227,11 @@ impl AttemptSpan<'_> {
         } else if let Some((address, port)) = split_port(self.endpoint) {
             message.text("network.peer.address", address);
             message.number("network.peer.port", port);
+        }
+        for (name, value) in [("outrigger.peer.node", self.node), ("outrigger.peer.version", self.version)] {
+            if !value.is_empty() {
+                message.text(name, value);
+            }
         }
         write_status(message, self.request.call, self.status, self.grpc_status);
         if let Some(reason) = self.retried {

@@ -63,6 +63,8 @@ fn attempted(exchange: RequestInfo<'_>) -> AttemptSpan<'_> {
         times: SpanTimes { start: 2_000, end: 3_000 },
         resend_count: 0,
         endpoint: "10.0.0.1:9000",
+        node: "",
+        version: "",
         status: 200,
         grpc_status: None,
         error: "",

@@ -132,6 +132,7 @@ pub(super) async fn reply_tls_required(worker: &Worker, mut stream: TcpStream, p
         route: "",
         service: "",
         endpoint: None,
+        tags: None,
         status,
         grpc_status: None,
         flag,

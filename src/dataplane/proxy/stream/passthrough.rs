@@ -236,6 +236,7 @@ impl Drop for Record<'_> {
             server_name: &self.host,
             service: SERVICE,
             endpoint: Some(&EndpointAddress::Tcp(self.address)),
+            tags: None,
             result: result.as_str(),
             reason: self.reason,
             failed: result.is_failure(),

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use outrigger_policy::route::RouteParams;
-use outrigger_snapshot::{ClusterParams, SubsetFallback, VersionSplit};
+use outrigger_snapshot::{ClusterParams, ExtAuthzParams, SubsetFallback, VersionSplit};
 use outrigger_types::Tags;
 
 /// What selects among the instances of services. The default selects nothing.
@@ -13,6 +13,8 @@ pub struct Demand<'a> {
     pub routes: &'a [Arc<RouteParams>],
     /// The subsets of TCP listeners, each with its service.
     pub tcp_subsets: &'a [(Arc<str>, Tags)],
+    /// External authorization, with its subset.
+    pub authorizer: Option<&'a ExtAuthzParams>,
     /// The canaries by tags, by service.
     pub versions: Option<&'a BTreeMap<Arc<str>, VersionSplit>>,
 }
@@ -37,6 +39,7 @@ impl Demand<'_> {
             .filter(|target| target.service == service.name && target.weight > 0)
             .map(|target| &target.subset)
             .chain(of_listeners.map(|(_, subset)| subset))
+            .chain(self.authorizer.filter(|authz| authz.service == service.name).map(|authz| &authz.subset))
             .filter(|subset| service.subset_fallback == SubsetFallback::None && leaving.contains_all(subset));
         others.iter().any(|other| is_trusted(other) || !is_trusted(leaving))
             && subsets.all(|subset| others.iter().any(|other| other.contains_all(subset)))

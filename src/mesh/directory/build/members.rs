@@ -61,6 +61,7 @@ pub fn discover_endpoints<C: Borrow<ClusterParams>>(
         let of_service =
             candidates.get(&**cluster.member_service()).filter(|_| cluster.source == EndpointSource::Mesh);
         let Some(mut found) = of_service.cloned() else { continue };
+        found.retain(|candidate| candidate.facts.tags.contains_all(&cluster.subset));
         let wants_secured = matches!(cluster.tls, UpstreamTlsParams::Mesh | UpstreamTlsParams::Workload(_));
         found.retain(|candidate| {
             let tls_matches = candidate.facts.secured == wants_secured;

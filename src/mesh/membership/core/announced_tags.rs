@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::fact::{MAX_NAME, MAX_TAGS};
-use outrigger_types::{ADDRESS_TAGS, Tags, ZONE};
+use outrigger_types::{ADDRESS_TAGS, Tags, VERSION_TAG, ZONE};
 
 /// Maximum length of the names and values of the user's tags together. Those of the sidecar come on top.
 pub const MAX_TAG_BYTES: usize = 512;
@@ -18,7 +18,7 @@ pub fn announced_tags(user: &Tags, own: &[(&str, &str)]) -> Tags {
     let is_free = |name: &str| !name.starts_with(OWN_PREFIX) || tags.iter().all(|(own, _)| *own != name);
     let mut wanted: Vec<(&str, &str)> =
         user.iter().filter(is_valid).filter(|(name, _)| is_free(name)).collect();
-    wanted.sort_by_key(|(name, _)| ![ZONE, "version"].contains(name));
+    wanted.sort_by_key(|(name, _)| ![ZONE, VERSION_TAG].contains(name));
     let mut remaining = MAX_TAG_BYTES;
     for (name, value) in wanted {
         if let Some(rest) = remaining.checked_sub(name.len() + value.len()).filter(|_| tags.len() < MAX_TAGS)

@@ -176,8 +176,11 @@ impl Mesh {
                 return rules;
             }
             let called = directory.clusters.iter().find(|cluster| &*cluster.name == "bank");
-            let demand =
-                Demand { routes: &directory.routes, tcp_subsets: &[], versions: Some(&directory.versions) };
+            let demand = Demand {
+                routes: &directory.routes,
+                versions: Some(&directory.versions),
+                ..Demand::default()
+            };
             let endpoints =
                 &discover_endpoints(&directory.clusters, &demand, &self.view).instances["bank"].endpoints;
             format!(

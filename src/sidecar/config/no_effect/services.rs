@@ -40,8 +40,9 @@ pub(super) fn with_their_use(config: &Config) -> Services<'_> {
     for params in &directory.clusters {
         let is_authorizer = directory.ext_authz.as_ref().is_some_and(|authz| authz.service == params.name);
         let calls = if has_other_calls || is_authorizer { vec![params.calls.clone()] } else { Vec::new() };
-        services
-            .insert(&params.name, Service { params, calls, has_tcp_listener: false, has_subset: is_shared });
+        let mut authorizer = directory.ext_authz.iter().filter(|_| is_authorizer);
+        let has_subset = is_shared || authorizer.any(|authz| !authz.subset.is_empty());
+        services.insert(&params.name, Service { params, calls, has_tcp_listener: false, has_subset });
     }
     for route in &directory.routes {
         for target in route.targets() {
@@ -52,6 +53,7 @@ pub(super) fn with_their_use(config: &Config) -> Services<'_> {
         for mirror in &route.traffic.mirrors {
             let Some(service) = services.get_mut(&*mirror.service) else { continue };
             service.calls.push(service.params.calls.clone());
+            service.has_subset |= !mirror.subset.is_empty();
         }
     }
     for (name, subset) in config.listeners.tcp.iter().flat_map(TcpListenerParams::targets) {
@@ -358,6 +360,13 @@ fn identity(service: &ClusterParams, config: &Config, keys: &mut Cancelled) {
             &["tls.mode"],
             "has no effect with `mtls.mode: disabled`, so the connections are in plaintext",
             "enable `mtls`, or use `mode: simple`",
+        );
+    }
+    if matches!(service.source, EndpointSource::Dns { .. }) {
+        keys.add(
+            &["subset"],
+            "has no effect with `dns`, whose endpoints have no tags",
+            "remove this key, or list the names with their tags under `endpoints`",
         );
     }
     if service.tls != UpstreamTlsParams::Mesh && service.source != EndpointSource::Mesh {

@@ -16,7 +16,9 @@ impl Record {
         let find = |node: &Node| {
             let is_auto = node.get("panic_threshold").is_some_and(|value| value.is(AUTO));
             let key = keys.iter().copied().find(|key| node.entry(key).is_some());
+            let mut mirrors = node.get("mirror").into_iter().flat_map(Node::one_or_more);
             key.or(is_auto.then_some("panic_threshold: auto"))
+                .or_else(|| mirrors.any(|mirror| mirror.entry("subset").is_some()).then_some("mirror.subset"))
         };
         self.temporary_node().and_then(|node| find(&node))
     }
@@ -35,6 +37,8 @@ mod tests {
             ("policies/a", "panic_threshold: 50", None),
             ("routes/a", "{ split: [], failover: false }", Some("failover")),
             ("routes/a", "service: failover", None),
+            ("routes/a", "mirror: [{ service: a }, { service: a, subset: { v: 2 } }]", Some("mirror.subset")),
+            ("routes/a", "{ subset: { v: 1 }, mirror: { service: a } }", None),
             ("intentions/a", "{ source: a, action: allow, ports: [1] }", Some("ports")),
             ("intentions/a", "{ source: a, action: deny, except: { sources: [b] } }", Some("except")),
         ] {

@@ -12,8 +12,8 @@ use crate::{
 pub const ALL_SERVICES: &str = "*";
 
 /// Keys of a service that shared policies cannot set: its address, its protocol and the identity for connections.
-const FILE_ONLY_KEYS: [&str; 7] =
-    ["endpoints", "dns", "dns_refresh", "instances_of", "protocol", "tls", "send_proxy_protocol"];
+const FILE_ONLY_KEYS: [&str; 8] =
+    ["endpoints", "dns", "dns_refresh", "instances_of", "subset", "protocol", "tls", "send_proxy_protocol"];
 
 pub(super) const EGRESS: &str = "egress";
 pub(super) const CONCURRENCY: &str = "concurrency";

@@ -199,6 +199,7 @@ impl Base {
                 directory.clusters[at] = Arc::new(ClusterParams {
                     name: Arc::clone(new),
                     instances_of: None,
+                    subset: outrigger_types::Tags::default(),
                     ..ClusterParams::clone(old)
                 });
             }

@@ -7,8 +7,9 @@ use http::{HeaderName, header};
 use super::{
     health_check::STATUSES,
     http_edits,
+    load_balancer::SUBSET,
     rule_parts::EXCEPT,
-    services::{ServiceRef, Services},
+    services::{ServiceRef, Services, check_subset},
 };
 use crate::{
     codec::{Codec, FLAG, List, Plain, WAIT, text},
@@ -20,10 +21,12 @@ use crate::{
 };
 use outrigger_policy::authz::Exceptions;
 use outrigger_snapshot::{ExtAuthzParams, Protocol, StatusRange};
+use outrigger_types::Tags;
 
 keys! {
     static EXT_AUTHZ: ExtAuthzParams = "ext_authz", "service: authz, path: /check" {
         "service" => service: text(form::service_name); needs "authz"; aliases ["cluster"],
+        "subset" => subset: SUBSET,
         "path" => path: PATH; aliases ["path_prefix"],
         "timeout" => timeout: WAIT,
         "expected_statuses" => expected: STATUSES,
@@ -48,6 +51,7 @@ const PATH: Plain<Box<str>> = Plain {
 pub(crate) fn read(node: &Node, report: &mut Report) -> Option<(ExtAuthzParams, Span)> {
     let default = ExtAuthzParams {
         service: "".into(),
+        subset: Tags::default(),
         path: "".into(),
         timeout: defaults::EXT_AUTHZ_TIMEOUT,
         expected: vec![StatusRange { first: 200, last: 200 }],
@@ -83,11 +87,14 @@ fn header_name(node: &Node, report: &mut Report) -> Option<HeaderName> {
 
 /// Reports an authorization service that is not defined, or that does not use HTTP.
 pub(crate) fn check(
-    ExtAuthzParams { service, .. }: &ExtAuthzParams,
+    ExtAuthzParams { service, subset, .. }: &ExtAuthzParams,
     span: Span,
     services: &Services,
     report: &mut Report,
 ) {
+    if !subset.is_empty() {
+        check_subset(&services.valid, service, subset, span, report);
+    }
     let message = "the authorization service does not exist";
     if services.protocol_of(service, span, message, report) == Some(Protocol::Tcp) {
         error(codes::NOT_TCP, span, format!("`{service}` is a TCP service"))

@@ -158,10 +158,11 @@ fn route(
         reference.is_connect = route.matcher.methods == [Method::CONNECT];
     }
     check_unused(&fields, report);
-    for (node, percent) in fields.or("mirror", Vec::new(), report, traffic::mirrors) {
+    for (node, subset, percent) in fields.or("mirror", Vec::new(), report, traffic::mirrors) {
         let Some(reference) = Reference::read(node, report) else { continue };
-        own_traffic(&mut route).mirrors.push(MirrorParams { service: reference.service.clone(), percent });
-        references.push(reference);
+        let service = reference.service.clone();
+        references.push(Reference { subset: subset.clone(), ..reference });
+        own_traffic(&mut route).mirrors.push(MirrorParams { service, subset, percent });
     }
     route.action = action?;
     if route.name.is_empty() {

@@ -5,6 +5,7 @@ use std::{num::NonZeroU32, time::Duration};
 use http::{HeaderName, StatusCode};
 use serde_json::{Value, json};
 
+use super::load_balancer::SUBSET;
 use crate::{
     codec::{
         Codec, Count, DURATION, FLAG, LARGE_SIZE, Optional, OptionalList, OrZero, Plain, Size, WAIT, Words,
@@ -28,6 +29,7 @@ use outrigger_policy::{
     percent::Percent,
     traffic::MirrorParams,
 };
+use outrigger_types::Tags;
 
 const MAX_RATE: u32 = 1_000_000_000;
 const MAX_BURST: u32 = 1_000_000_000;
@@ -213,12 +215,13 @@ fn abort(node: &Node, report: &mut Report) -> Option<StatusCode> {
 keys! {
     static MIRROR = "mirror", "service: api-shadow, percent: 5" {
         "service"; aliases ["cluster", "backend"],
+        "subset",
         "percent"; aliases ["percentage"],
     }
 }
 
 /// Reads `mirror`: one or a list. Returns the nodes of the services, which the caller reads.
-pub(super) fn mirrors<'n>(node: &'n Node, report: &mut Report) -> Option<Vec<(&'n Node, Percent)>> {
+pub(super) fn mirrors<'n>(node: &'n Node, report: &mut Report) -> Option<Vec<(&'n Node, Tags, Percent)>> {
     report.accepts(node, || [Shape::List]);
     if node.items().len() > MAX_MIRRORS {
         return error(codes::OUT_OF_RANGE, node.span, format!("more than {MAX_MIRRORS} mirrors"))
@@ -228,14 +231,21 @@ pub(super) fn mirrors<'n>(node: &'n Node, report: &mut Report) -> Option<Vec<(&'
     let mirror = |node: &'n Node| {
         let fields = Fields::open(node, &MIRROR, report)?;
         let percent = fields.value("percent", &PERCENT, Percent::ALL, report);
-        Some((fields.require("service", "service: api-shadow", report)?, percent))
+        let subset = fields.value("subset", &SUBSET, Tags::default(), report);
+        Some((fields.require("service", "service: api-shadow", report)?, subset, percent))
     };
     Some(node.one_or_more().iter().filter_map(mirror).collect())
 }
 
 /// Formats `mirror` as in the file.
 pub(super) fn show_mirrors(mirrors: &[MirrorParams]) -> Value {
-    let show = |MirrorParams { service, percent }: &MirrorParams| json!({ "service": &**service, "percent": (PERCENT.show)(percent) });
+    let show = |MirrorParams { service, subset, percent }: &MirrorParams| {
+        let mut mirror = json!({ "service": &**service, "percent": (PERCENT.show)(percent) });
+        if !subset.is_empty() {
+            mirror["subset"] = SUBSET.show(subset);
+        }
+        mirror
+    };
     match mirrors {
         [] => Value::Null,
         [mirror] => show(mirror),

@@ -301,6 +301,10 @@ catalogue! {
         /// requests have waited for a slot, on average longer than they work and at least 0.1 s. An instance reports the clients that
         /// wait there. It is an error if requests fail because there is no instance.
         InstancesNeeded = "instances-needed", Warning, [Outbound], Logged, "", "";
+        /// The `fault` of a route has delayed at least 5 % of the recent requests to a service, and at least three. With fewer, it is
+        /// a note.
+        CallsDelayed = "calls-delayed", Warning, [Outbound], Logged, "",
+            "remove `fault` from the route when the test is over; `outrigger routes ls` shows it";
         /// A timeout of this sidecar ended at least 5 % of the recent requests to a service, and at least three.
         CallsTimedOut = "calls-timed-out", Warning, [Outbound], Logged, "", "raise the timeout, or make the service answer sooner";
         /// A route, a limit or the check of JWTs ended as many. A 4xx counts only if it began with a change, or if a service of the

@@ -161,6 +161,10 @@ pub(super) static RULES: &[Rule] = &[
 
     // Within the calls of one service.
     Rule(at(Call, SETTINGS).when(follows_change), Explains, at(Call, ENDPOINT)),
+    Rule(at(Call, &[CallsDelayed]).when(is_large), Explains, at(Call, QUEUED).when(may_be_waiting)),
+    Rule(at(Call, &[CallsDelayed]).when(is_large), Explains, at(Call, &[CallsTimedOut, CallsAffected])),
+    Rule(at(Call, &[CallsDelayed]).when(follows_change), Explains, at(Call, ENDPOINT).when(is_given_up)),
+    Rule(at(Call, &[CallsDelayed]), Explains, at(Call, &[CallsAffected]).when(is_setting)),
     Rule(at(Call, SETTINGS).when(fails_calls), Explains, at(Call, CALLS)),
     Rule(at(Call, &[ServiceUnknown]), Explains, at(Call, &[CallsUnrouted])),
     Rule(at(Call, NO_ENDPOINT), Explains, at(Call, CALLS)),
@@ -313,6 +317,15 @@ fn fails_callers(finding: &Finding<'_>) -> bool {
     fails_calls(finding) && is_inbound(finding)
 }
 
+fn is_large(finding: &Finding<'_>) -> bool {
+    finding.severity <= Severity::Warning
+}
+
+/// Whether callers have not waited for an endpoint, as happens if a delay has left them little time.
+fn is_given_up(finding: &Finding<'_>) -> bool {
+    matches!(finding.fact, Fact::Trouble(_, Trouble::Silent { given_up: 1.., .. }))
+}
+
 fn is_count(finding: &Finding<'_>) -> bool {
     !is_setting(finding)
 }
@@ -450,6 +463,9 @@ fn outbound(finding: &Finding<'_>) -> RequestCounts {
     match finding.fact {
         Fact::Failures(group) if group.is_client_error() => {
             RequestCounts { denied: group.count, ..RequestCounts::default() }
+        }
+        Fact::Failures(group) if group.is_delay() => {
+            RequestCounts { stuck: group.count, ..RequestCounts::default() }
         }
         Fact::Failures(group) => RequestCounts { failed: group.count, ..RequestCounts::default() },
         _ => finding.call.map(|call| call.traffic.requests).unwrap_or_default(),

@@ -12,6 +12,7 @@ use super::{
     finding::{Fact, Finding},
     graph::Graph,
     observations::{Endpoint, Survey, Trouble},
+    versions::{self, Suspect},
     words::{self, View},
 };
 use outrigger_api::{
@@ -24,12 +25,19 @@ pub(crate) fn status(survey: &Survey) -> MeshStatus {
     let graph = Graph::new(detect::in_mesh(survey));
     let mut connections = connections::of_mesh(&survey.members);
     let roots = graph.roots();
+    let shown = roots.iter().filter(|root| graph.severity(&graph.reach(&[**root])) <= Severity::Note);
+    let shown: Vec<_> = shown.map(|root| (*root, &graph.findings[*root])).collect();
+    let blamed = versions::blamed(shown.iter().map(|(_, finding)| *finding), &survey.members);
     let mut groups = BTreeMap::<_, Vec<usize>>::new();
-    for root in roots.iter().filter(|root| graph.severity(&graph.reach(&[**root])) <= Severity::Note) {
-        groups.entry(identity(&graph.findings[*root])).or_default().push(*root);
+    for (root, finding) in shown {
+        let version = Suspect::of(finding).filter(|suspect| blamed.contains(suspect));
+        groups.entry(version.ok_or_else(|| identity(finding))).or_default().push(root);
     }
-    let mut causes: Vec<_> =
-        groups.values().map(|roots| cause(&graph, roots, survey, &connections)).collect();
+    let causes = groups.iter().map(|(identity, roots)| {
+        let (rank, cause) = cause(&graph, roots, survey, &connections);
+        (rank, if let Ok(suspect) = identity { of_version(cause, *suspect) } else { cause })
+    });
+    let mut causes: Vec<_> = causes.collect();
     causes.sort_by_key(|(rank, _)| *rank);
     connections.truncate(MAX_CONNECTIONS);
     let unanswered = survey.silent.iter().map(|member| Unanswered {
@@ -68,6 +76,13 @@ pub(crate) fn status(survey: &Survey) -> MeshStatus {
         unanswered,
         observations: None,
     }
+}
+
+fn of_version(mut cause: Cause, suspect: Suspect<'_>) -> Cause {
+    if cause.nodes.len() > 1 {
+        cause.remedy = words::version_remedy(suspect.service, suspect.version, &cause.remedy);
+    }
+    Cause { version: Some(suspect.version.to_owned()), ..cause }
 }
 
 /// Whether it says why a machine that runs may take no part in the mesh.
@@ -136,6 +151,7 @@ fn cause(graph: &Graph<'_>, roots: &[usize], survey: &Survey, counts: &[Connecti
         concerns: concerns.into_iter().map(str::to_owned).collect(),
         nodes: nodes.into_iter().map(str::to_owned).collect(),
         service: group.iter().min_by_key(|finding| finding.node).unwrap_or(&first).service.to_owned(),
+        version: None,
         text,
         remedy,
         since: group.iter().filter_map(|finding| finding.since).min().map(words::time),
@@ -198,9 +214,10 @@ fn services(survey: &Survey, graph: &Graph<'_>, roots: &[usize]) -> Vec<ServiceS
     for member in &survey.silent {
         services.entry(&member.service).or_default().insert(&member.node, member.address.as_ref());
     }
-    let states = states(survey, graph, roots);
+    let (states, versions) = (states(survey, graph, roots), versions::by_instance(survey));
     let instance = |(name, address): (&str, Option<&String>)| InstanceStatus {
         name: name.to_owned(),
+        version: versions.get(name).copied().cloned(),
         address: address.cloned(),
         ..states.get(name).cloned().unwrap_or_else(|| state("healthy", None))
     };

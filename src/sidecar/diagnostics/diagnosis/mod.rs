@@ -11,6 +11,7 @@ pub(crate) mod mesh;
 pub(crate) mod observations;
 #[cfg(test)]
 mod tests;
+mod versions;
 pub(crate) mod words;
 
 use std::collections::BTreeMap;

@@ -9,8 +9,8 @@ use std::{
     time::Duration,
 };
 
-pub(super) use self::calls::effect;
 pub(crate) use self::remedies::how_to_allow;
+pub(super) use self::{calls::effect, remedies::version_remedy};
 use super::{
     catalogue::Kind,
     finding::{Fact, Finding},
@@ -43,6 +43,9 @@ pub(super) fn describe(group: &[&Finding<'_>], view: View) -> (String, String) {
             )
         }
         Fact::Outage(_) if view == View::Sidecar => calls::some_out(group),
+        Fact::Trouble(Some(_), _) if view == View::Sidecar => {
+            format!("`{}`: {}", first.subject, first_of(calls::states(group), 3, "; "))
+        }
         Fact::Tested(_) | Fact::Exposed(_) => distinct(group, view),
         Fact::Link(_) | Fact::Denial(_) | Fact::Client(_) | Fact::Absent(_) | Fact::Behind(_) => {
             distinct(group, view)

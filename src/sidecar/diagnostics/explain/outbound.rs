@@ -183,7 +183,9 @@ fn describe_forward(
         describe_calls(0, answer);
     }
     for mirror in &route.traffic.mirrors {
-        let text = format!("{} % are copied to {}", mirror.percent.get(), mirror.cluster.params.name);
+        let tags = &mirror.cluster.selection(mirror.selection).tags;
+        let subset = if tags.is_empty() { String::new() } else { format!(" ({tags})") };
+        let text = format!("{} % are copied to {}{subset}", mirror.percent.get(), mirror.cluster.params.name);
         answer.setting("mirror", &section, "mirror", text);
     }
     service::describe_split(local, &section, forward, answer);

@@ -234,7 +234,7 @@ fn wait_for_instance(cluster: &Cluster) -> Option<String> {
 }
 
 fn tags(tags: &Tags) -> String {
-    tags.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(",")
+    tags.to_string()
 }
 
 /// Endpoints that get a line of their own; those with problems are preferred.

@@ -6,6 +6,7 @@ mod recent;
 mod requests;
 mod status;
 mod traffic;
+mod versions;
 
 use std::sync::Arc;
 

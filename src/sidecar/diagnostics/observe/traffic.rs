@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     members::{self, Answers, Node, Role, Sidecar, usual_deadline},
-    observe::Observer,
+    observe::{Observer, versions::Versions},
     status::node_names::NodeNames,
 };
 use outrigger_admin::{Problem, query::Query};
@@ -47,6 +47,8 @@ pub(crate) struct Question {
 pub(crate) struct Report {
     window_ms: u32,
     has_identity: bool,
+    /// The version of its application; empty if that has none.
+    version: String,
     /// The port of its application.
     port: Option<u16>,
     lines: Vec<(Key, Figures)>,
@@ -59,6 +61,8 @@ pub(crate) struct Report {
 struct Key {
     is_inbound: bool,
     names: Names,
+    /// Of the called instance; empty if it has none. Release 0.5 reports none, and adds up the lines that differ only in this.
+    version: String,
     /// The port of TCP connections, or 0 if it is not known; `None` for requests.
     port: Option<u16>,
 }
@@ -115,13 +119,16 @@ fn report(sidecar: &Sidecar, question: &Question) -> Report {
     let (window, rows) = journal.figures(now);
     let groups = journal.connections(window.max(MIN_SPAN), now);
     let mut lines = BTreeMap::<Key, Figures>::new();
+    let versions = Versions::new(sidecar);
     let key = |call: Call<'_>, route: &str, endpoint: &str, port| {
+        let version = versions.called(call, endpoint).unwrap_or_default().to_owned();
         let ((from, to), is_inbound) = (call.ends(&own), call.direction == Direction::Inbound);
         let route = if question.by >= Detail::Route { route } else { "" };
         let endpoint = if question.by >= Detail::Instance && !is_inbound { endpoint } else { "" };
         Key {
             is_inbound,
             names: [if is_inbound { from } else { to }, route, endpoint].map(str::to_owned),
+            version,
             port,
         }
     };
@@ -156,6 +163,7 @@ fn report(sidecar: &Sidecar, question: &Question) -> Report {
         waiting: waiting.collect(),
         window_ms: u32::try_from(window.as_millis()).unwrap_or(u32::MAX),
         has_identity: sidecar.parts.identity.is_some(),
+        version: versions.own().unwrap_or_default().to_owned(),
         port: snapshot.inbound.port(),
         lines: lines.into_iter().collect(),
     }
@@ -203,13 +211,14 @@ fn sum(reports: &[(Node, Report)], by: Detail, names: &NodeNames) -> Vec<Traffic
             connected.extend(port.map(|_| (&*member.service, &**to)));
         }
     }
-    let mut sums = BTreeMap::<([&str; 4], Option<u16>), (f64, Figures)>::new();
+    // Each row as a whole, and by the version of the caller.
+    let mut sums = BTreeMap::<_, (Parts<'_>, BTreeMap<&str, Parts<'_>>)>::new();
     let mut denials = BTreeMap::<_, u64>::new();
     // Without the route, which the called sidecar does not know.
-    let mut at_instances = BTreeMap::<_, Counts>::new();
+    let mut at_instances = BTreeMap::<_, Parts<'_>>::new();
     for (Node { name: node, service, .. }, body) in reports {
         let (service, instance) = (&**service, if by == Detail::Instance { &**node } else { "" });
-        for (Key { is_inbound, names: [other, route, endpoint], port }, figures) in &body.lines {
+        for (Key { is_inbound, names: [other, route, endpoint], version, port }, figures) in &body.lines {
             let (other, route) = (&**other, &**route);
             let ends = match *is_inbound {
                 true => [other, service, route, instance],
@@ -226,23 +235,29 @@ fn sum(reports: &[(Node, Report)], by: Detail, names: &NodeNames) -> Vec<Traffic
             } else {
                 reporting.contains(other)
             };
+            let rate = f64::from(figures.counts.requests) * 1e3 / f64::from(body.window_ms.max(1));
             if *is_inbound && (is_known || (other == ANONYMOUS && called_anonymously.contains(service))) {
                 *denials.entry(key).or_default() += u64::from(figures.counts.denied);
-                at_instances.entry(([other, service, instance], key.1)).or_default().merge(&figures.counts);
-                continue;
+                at_instances
+                    .entry(([other, service, instance], key.1))
+                    .or_default()
+                    .add(version, rate, figures);
+            } else {
+                let (all, callers) = sums.entry(key).or_default();
+                all.add(version, rate, figures);
+                callers
+                    .entry(if *is_inbound { "" } else { &body.version })
+                    .or_default()
+                    .add(version, rate, figures);
             }
-            let (rate, sum) = sums.entry(key).or_default();
-            *rate += f64::from(figures.counts.requests) * 1e3 / f64::from(body.window_ms.max(1));
-            sum.merge(figures);
         }
     }
-    let rows = sums.into_iter().map(|(key, (rate, figures))| {
+    let rows = sums.into_iter().map(|(key, (parts, callers))| {
         let ([from, to, _, instance], port) = key;
-        let from = if figures.counts.mutual > 0 { from } else { ANONYMOUS };
-        let row = with_waits_at_instances(
-            row(by, key, rate, &figures),
-            at_instances.get(&([from, to, instance], port)),
-        );
+        let from = if parts.all.1.counts.mutual > 0 { from } else { ANONYMOUS };
+        let served = at_instances.get(&([from, to, instance], port));
+        let plain = |(rate, figures): &Sum| row(by, key, *rate, figures);
+        let row = with_callers(parts.row(served, plain), &callers, plain);
         // The caller of a connection may take a denial for a reset.
         match denials
             .get(&key)
@@ -254,6 +269,60 @@ fn sum(reports: &[(Node, Report)], by: Detail, names: &NodeNames) -> Vec<Traffic
         }
     });
     rows.collect()
+}
+
+/// A rate and its figures.
+type Sum = (f64, Figures);
+
+/// The sum of a row, and that of each of its versions.
+#[derive(Default)]
+struct Parts<'a> {
+    all: Sum,
+    versions: BTreeMap<&'a str, Sum>,
+}
+
+impl<'a> Parts<'a> {
+    fn add(&mut self, version: &'a str, rate: f64, figures: &Figures) {
+        for sum in [&mut self.all, self.versions.entry(version).or_default()] {
+            sum.0 += rate;
+            sum.1.merge(figures);
+        }
+    }
+
+    /// `served` has the same calls as their instances count them.
+    fn row(&self, served: Option<&Self>, plain: impl Fn(&Sum) -> TrafficRow) -> TrafficRow {
+        let row =
+            |sum, served: Option<&Sum>| with_waits_at_instances(plain(sum), served.map(|sum| &sum.1.counts));
+        let all = row(&self.all, served.map(|served| &served.all));
+        if self.versions.len() == 1 {
+            return TrafficRow { version: self.versions.keys().next().copied().and_then(named), ..all };
+        }
+        let versions = self.versions.iter().map(|(version, sum)| TrafficRow {
+            version: named(version),
+            ..row(sum, served.and_then(|served| served.versions.get(version)))
+        });
+        TrafficRow { versions: versions.collect(), ..all }
+    }
+}
+
+/// Adds the versions of its `callers` to `row`.
+fn with_callers(
+    row: TrafficRow,
+    callers: &BTreeMap<&str, Parts<'_>>,
+    plain: impl Fn(&Sum) -> TrafficRow + Copy,
+) -> TrafficRow {
+    if callers.len() == 1 {
+        return TrafficRow { caller_version: callers.keys().next().copied().and_then(named), ..row };
+    }
+    // An instance does not know the versions of its callers, so these parts lack the waits there.
+    let parts = callers
+        .iter()
+        .map(|(version, parts)| TrafficRow { caller_version: named(version), ..parts.row(None, plain) });
+    TrafficRow { caller_versions: parts.collect(), ..row }
+}
+
+fn named(version: &str) -> Option<String> {
+    (!version.is_empty()).then(|| version.to_owned())
 }
 
 /// Adds the time that the calls of `row` have waited at their instances, which their caller takes for work.
@@ -289,6 +358,10 @@ fn row(
         to: to.to_owned(),
         route: (by >= Detail::Route).then(|| route.to_owned()),
         instance: (by >= Detail::Instance).then(|| instance.to_owned()),
+        version: None,
+        versions: Vec::new(),
+        caller_version: None,
+        caller_versions: Vec::new(),
         rate: (rate * 100.0).round() / 100.0,
         requests: counts.requests.into(),
         failed: counts.reasons.values().copied().map(u64::from).sum(),
@@ -349,6 +422,25 @@ mod tests {
             ["anonymous pay 10", "cart pay 60", "old pay 10"]
         );
         assert_eq!(rates(&[cart(10_000, false), pay()]), ["cart pay 10", "old pay 10"]);
+    }
+
+    #[test]
+    fn the_versions_of_a_row_add_up_to_it_even_with_a_caller_that_knows_none() {
+        let line = |to, version, requests| json!([{ "names": [to, "", ""], "version": version }, { "counts": { "requests": requests } }]);
+        let old = json!([{ "names": ["pay", "", ""] }, { "counts": { "requests": 4 } }]);
+        let new = || json!({ "version": "w1", "lines": [line("db", "17", 8), line("pay", "v1", 1), line("pay", "v2", 2)] });
+        let reports = [answer("web", new()), answer("web", new()), answer("web", json!({ "lines": [old] }))];
+        let [db, pay] = &sum(&reports, Detail::Service, &NodeNames::default())[..] else {
+            panic!("two rows")
+        };
+        let brief = |row: &TrafficRow| format!("{} {}", row.version.as_deref().unwrap_or("-"), row.requests);
+        assert_eq!((brief(db), db.versions.len(), brief(pay)), ("17 16".to_owned(), 0, "- 10".to_owned()));
+        assert_eq!(pay.versions.iter().map(brief).collect::<Vec<_>>(), ["- 4", "v1 2", "v2 4"]);
+        let callers = pay
+            .caller_versions
+            .iter()
+            .map(|row| (row.caller_version.as_deref(), row.requests, row.versions.len()));
+        assert_eq!(callers.collect::<Vec<_>>(), [(None, 4, 0), (Some("w1"), 6, 2)]);
     }
 
     #[test]

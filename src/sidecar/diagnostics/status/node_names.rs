@@ -1,4 +1,4 @@
-//! The names of the members at the addresses of endpoints.
+//! The names and versions of the members at the addresses of endpoints.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -7,15 +7,15 @@ use std::{
 
 use rustc_hash::FxHashMap;
 
-use outrigger_membership::Handle;
+use outrigger_membership::{Facts, Handle};
 use outrigger_snapshot::MeshSnapshot;
 
 /// Finds the member behind an address.
 #[derive(Debug, Default)]
 pub(crate) struct NodeNames {
-    by_endpoint: FxHashMap<SocketAddr, Arc<str>>,
+    by_endpoint: FxHashMap<SocketAddr, Arc<Facts>>,
     /// In Kubernetes an endpoint is any port of a pod.
-    by_pod: FxHashMap<IpAddr, Arc<str>>,
+    by_pod: FxHashMap<IpAddr, Arc<Facts>>,
 }
 
 impl NodeNames {
@@ -32,15 +32,24 @@ impl NodeNames {
         });
         for (member, facts) in members.into_iter().filter_map(|member| Some((member, member.facts.as_ref()?)))
         {
-            names.by_endpoint.extend(facts.endpoint.map(|address| (address, Arc::clone(&facts.node))));
-            names.by_pod.extend(has_pods.then(|| (member.address.ip(), Arc::clone(&facts.node))));
+            names.by_endpoint.extend(facts.endpoint.map(|address| (address, Arc::clone(facts))));
+            names.by_pod.extend(has_pods.then(|| (member.address.ip(), Arc::clone(facts))));
         }
         names
     }
 
     /// The name of the member that takes the requests to `address`.
     pub(crate) fn at(&self, address: &str) -> Option<&str> {
+        self.facts_at(address).map(|facts| &*facts.node)
+    }
+
+    /// The tag `version` of that member.
+    pub(crate) fn version_at(&self, address: &str) -> Option<&str> {
+        self.facts_at(address)?.tags.version()
+    }
+
+    fn facts_at(&self, address: &str) -> Option<&Arc<Facts>> {
         let address: SocketAddr = address.parse().ok()?;
-        self.by_endpoint.get(&address).or_else(|| self.by_pod.get(&address.ip())).map(|name| &**name)
+        self.by_endpoint.get(&address).or_else(|| self.by_pod.get(&address.ip()))
     }
 }

@@ -31,6 +31,7 @@ pub(crate) fn running(parts: &Parts, conditions: &Conditions) -> Status {
     let active = diagnosis::conditions(&seen);
     Status::Running(Box::new(RunningStatus {
         version: VERSION.to_owned(),
+        app_version: seen.member.app_version.clone(),
         service: running.bundle.directory.local.name.to_string(),
         answers: diagnosis::answers(&seen, &active),
         conditions: active.into_iter().map(|held| held.document).collect(),

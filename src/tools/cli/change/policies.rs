@@ -44,8 +44,8 @@ pub(crate) enum PoliciesCommand {
         after_help = "The file contains keys of `services.NAME`, as in the configuration, in YAML or JSON:\n\n  \
                       load_balancer: { policy: least_request }\n  \
                       circuit_breaker: { consecutive_errors: 3, open_time: 5s }\n\n\
-                      The address and protocol of a service (`endpoints`, `dns`, `dns_refresh`, `instances_of`, `protocol`,\n\
-                      `tls`, `send_proxy_protocol`) can only be set in the configuration file. NAME is the service, or `*`."
+                      The address and protocol of a service (`endpoints`, `dns`, `dns_refresh`, `instances_of`, `subset`,\n\
+                      `protocol`, `tls`, `send_proxy_protocol`) can only be set in the configuration file. NAME is the service, or `*`."
     )]
     Put(PutArgs),
     /// Remove the shared policy of a service

@@ -4,7 +4,7 @@ use super::shared::{self, PutArgs, RmArgs, notes, origin, tag};
 use outrigger_api::shared::{RouteItem, RouteItemAction, RouteList, RouteTarget};
 use outrigger_config::RecordKind;
 use outrigger_console::{
-    admin::QueryArgs,
+    admin::{QueryArgs, printable},
     columns::{cell, format_columns},
     failure::Failure,
 };
@@ -24,6 +24,9 @@ use outrigger_console::{
 )]
 pub(crate) enum RoutesCommand {
     /// List the routes in matching order, and the rejected routes
+    #[command(
+        after_help = "HITS HERE counts the requests of this sidecar. `outrigger top --by route` shows the whole mesh."
+    )]
     Ls(QueryArgs),
     /// Write a shared route
     #[command(
@@ -54,7 +57,12 @@ pub(crate) fn routes(command: &RoutesCommand) -> Result<(), Failure> {
 
 /// Formats the routes as a table.
 fn format_table(response: &RouteList) -> String {
-    format_columns(["NAME", "FROM", "HOST", "PATH", "TO", "HITS"], response.items.iter().map(row))
+    // Most lists need neither of these columns.
+    let heading = |name, has: fn(&RouteItem) -> bool| if response.items.iter().any(has) { name } else { "" };
+    let only_if = heading("ONLY IF", |item| !item.conditions.is_empty());
+    let also = heading("ALSO", |item| !item.side_effects.is_empty());
+    let rows = response.items.iter().map(row);
+    format_columns(["NAME", "FROM", "HOST", "PATH", "TO", "HITS HERE", only_if, also], rows)
         + &route_notes(response)
 }
 
@@ -64,7 +72,7 @@ pub(super) fn route_notes(list: &RouteList) -> String {
     notes(list.items.iter().map(|item| &item.entry).chain(elsewhere), list.status.as_ref())
 }
 
-fn row(item: &RouteItem) -> [String; 6] {
+fn row(item: &RouteItem) -> [String; 8] {
     [
         cell(&item.entry.name),
         origin(&item.entry),
@@ -72,6 +80,8 @@ fn row(item: &RouteItem) -> [String; 6] {
         cell(&item.path),
         action(&item.action),
         item.hits.to_string(),
+        printable(&item.conditions),
+        printable(&item.side_effects.join(", ")),
     ]
 }
 
@@ -132,12 +142,20 @@ mod tests {
         });
         assert_eq!(
             format_table(&parsed(&response)),
-            "NAME  FROM      HOST  PATH   TO                                          HITS\n\
+            "NAME  FROM      HOST  PATH   TO                                          HITS HERE\n\
              api   store@17  *     /api*  api 90%, api-v2 10%                         3\n\
              old   file      *     *      redirect 302                                0\n\
              v2    file      *     *      api (version=v1) 90%, api (version=v2) 10%  0\n\
              \nrejected entries:\nNAME  REVISION  REASON\nbad   9         OR201: route sends to nobody\n"
         );
+    }
+
+    #[test]
+    fn conditions_and_faults_are_listed() {
+        let route = json!({ "name": "a", "conditions": "header end-user", "side_effects": ["delay 7s", "abort 503"] });
+        let table = format_table(&parsed(&json!({ "items": [route] })));
+        assert!(table.contains("ONLY IF          ALSO\n"), "{table}");
+        assert!(table.ends_with("header end-user  delay 7s, abort 503\n"), "{table}");
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! `outrigger explain ID`: the hops of a request as a tree.
 
-use super::{LOCAL_ONLY, connections, get_as_operator, outcome, unanswered_lines, wrap};
+use super::{LOCAL_ONLY, connections, get_as_operator, outcome, unanswered_lines, with_version, wrap};
 use outrigger_api::{
     Received,
     mesh::{RequestHop, RequestTree, TreeHop},
@@ -52,7 +52,8 @@ fn lines(TreeHop { depth, is_cause, is_inferred, hop }: &TreeHop) -> String {
         )
     };
     let mark = if *is_cause { "  <- here" } else { "" };
-    let head = format!("{} {what} → {} in {}{mark}", hop.node, outcome(hop), format_millis(hop.duration_ms));
+    let node = with_version(&hop.node, hop.version.as_ref());
+    let head = format!("{node} {what} → {} in {}{mark}", outcome(hop), format_millis(hop.duration_ms));
     let not_retried = hop.not_retried.as_deref().map(|reason| retry_obstacle(reason).to_owned());
     let settings = [
         ("route", &hop.route),
@@ -65,6 +66,7 @@ fn lines(TreeHop { depth, is_cause, is_inferred, hop }: &TreeHop) -> String {
         settings.iter().filter_map(|(name, value)| Some(format!("{name} {}", value.as_ref()?))).collect();
     for (number, attempt) in (1..).zip(&hop.attempts) {
         let name = attempt.node.as_deref().unwrap_or(if is_inbound { "application" } else { "endpoint" });
+        let name = with_version(name, attempt.version.as_ref());
         details.push(match hop.attempts.len() {
             1 => format!("{name} at {}", attempt.endpoint),
             _ => format!(
@@ -97,10 +99,11 @@ fn lines(TreeHop { depth, is_cause, is_inferred, hop }: &TreeHop) -> String {
 fn times(hop: &RequestHop) -> Vec<String> {
     let was_queued = hop.queue_ms > 0.0;
     let mut parts = Vec::from_iter(was_queued.then_some(("in the queue", hop.queue_ms)));
+    parts.extend((hop.fault_delay_ms > 0.0).then_some(("of injected delay", hop.fault_delay_ms)));
     if hop.connection.is_none() && !hop.attempts.is_empty() {
         // A small part is not where the time went, but a wait is only understood beside the work.
         let is_large = |millis: f64| millis * 10.0 >= hop.duration_ms;
-        let before = hop.send_ms - hop.queue_ms;
+        let before = hop.send_ms - hop.queue_ms - hop.fault_delay_ms;
         parts.extend(is_large(before).then_some(("before sending", before)));
         parts.extend(
             (is_large(hop.wait_ms) || (was_queued && hop.wait_ms >= 1.0))

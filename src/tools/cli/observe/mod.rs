@@ -85,3 +85,11 @@ fn outcome(hop: &RequestHop) -> String {
         Some(reason) => format!("{status} {reason}"),
     }
 }
+
+/// The name of a service or instance, followed by its version if it has one.
+pub(crate) fn with_version(name: &str, version: Option<&String>) -> String {
+    version.map_or_else(
+        || name.to_owned(),
+        |version| format!("{name} ({})", outrigger_console::columns::cell(version)),
+    )
+}

@@ -76,6 +76,11 @@ fn cause(cause: &Cause) -> String {
         Some((first, more @ [_, ..])) => format!("{} and {} more", first.join(", "), more.len()),
         _ => cause.nodes.join(", "),
     };
+    let nodes = match (&cause.version, cause.nodes.len()) {
+        (None, _) => nodes,
+        (Some(version), 1) => format!("{nodes} (version {version} of {})", cause.service),
+        (Some(version), count) => format!("version {version} of {} (all {count} instances)", cause.service),
+    };
     let since = cause.since.as_ref().map(|since| format!("since {since} ")).unwrap_or_default();
     let mut text = format!(
         "\n{}",

@@ -134,9 +134,10 @@ fn line(hop: &RequestHop, output: Output) -> String {
     let to = hop.attempts.last().and_then(|attempt| attempt.node.as_ref());
     let to = to.or(outside).unwrap_or(&hop.to);
     let call = if hop.direction == "inbound" {
-        format!("{node} ← {from}")
+        format!("{} ← {from}", super::with_version(node, hop.version.as_ref()))
     } else {
-        format!("{node} → {}", cell(to))
+        let version = hop.attempts.last().and_then(|attempt| attempt.version.as_ref());
+        format!("{node} → {}", super::with_version(&cell(to), version))
     };
     let queued =
         if hop.queue_ms > 0.0 { format!(" (queued {})", format_millis(hop.queue_ms)) } else { String::new() };

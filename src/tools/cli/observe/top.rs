@@ -115,12 +115,18 @@ fn text(traffic: &Traffic, by: Detail) -> String {
     // Failures first; otherwise by name, so that rows keep their place.
     let mut items: Vec<_> = traffic.items.iter().collect();
     items.sort_by_key(|row| row.failed == 0);
-    let rows: Vec<_> = items.into_iter().map(cells).collect();
+    let rows: Vec<_> = items.into_iter().flat_map(with_versions).collect();
     let (wide, narrow): (&[usize], &[usize]) = match by {
         Detail::Service => (&[0, 1, 4, 5, 6, 7, 8], &[0, 1, 4, 5, 7]),
         Detail::Route => (&[0, 1, 2, 4, 5, 6, 7, 8], &[0, 1, 2, 4, 5, 7]),
         Detail::Instance => (&[0, 1, 2, 3, 4, 5, 6, 7, 8], &[0, 2, 3, 4, 5, 7]),
     };
+    let has_versions = traffic.items.iter().any(|row| row.version.is_some() || !row.versions.is_empty());
+    let [wide, narrow] = [wide, narrow].map(|shown| {
+        let (names, figures) = shown.split_at(shown.partition_point(|column| *column < RATE));
+        [names, if has_versions { &[VERSION] } else { &[] }, figures].concat()
+    });
+    let (wide, narrow) = (&wide[..], &narrow[..]);
     let has_connections = traffic.items.iter().any(has_connections);
     let (bytes, open): (&[usize], &[usize]) = if has_connections { (&[9, 10, 11], &[9]) } else { (&[], &[]) };
     let has_waits = traffic.items.iter().any(|row| row.mean_queue_ms.is_some());
@@ -147,17 +153,26 @@ fn has_connections(row: &TrafficRow) -> bool {
     row.tcp || row.open > 0
 }
 
-fn columns(shown: &[usize], rows: &[[String; 15]]) -> String {
+fn columns(shown: &[usize], rows: &[[String; 16]]) -> String {
     // Columns without any text at the end of a line take no room.
     let at = |column: usize| shown.get(column).copied();
-    let heading: [&str; 15] = std::array::from_fn(|column| at(column).map_or("", |at| HEADING[at]));
-    let row = |row: &[String; 15]| {
+    let heading: [&str; 16] = std::array::from_fn(|column| at(column).map_or("", |at| HEADING[at]));
+    let row = |row: &[String; 16]| {
         std::array::from_fn(|column| at(column).map_or_else(String::new, |at| row[at].clone()))
     };
     format_columns(heading, rows.iter().map(row))
 }
 
-fn cells(row: &TrafficRow) -> [String; 15] {
+/// The line of `row`, and below it those of its versions.
+fn with_versions(row: &TrafficRow) -> Vec<[String; 16]> {
+    let mut lines: Vec<_> = [row].into_iter().chain(&row.versions).map(cells).collect();
+    if !row.versions.is_empty() {
+        "(all)".clone_into(&mut lines[0][VERSION]);
+    }
+    lines
+}
+
+fn cells(row: &TrafficRow) -> [String; 16] {
     // Rounded down: 100 % means all.
     let success =
         (row.requests.saturating_sub(row.failed) as f64 * 1000.0 / row.requests.max(1) as f64).floor() / 10.0;
@@ -179,10 +194,11 @@ fn cells(row: &TrafficRow) -> [String; 15] {
         optional_cell(row.reason.as_ref()),
         or_dash(row.mean_queue_ms.map(format_millis)),
         or_dash(row.mean_work_ms.map(format_millis)),
+        optional_cell(row.version.as_ref()),
     ]
 }
 
-const HEADING: [&str; 15] = [
+const HEADING: [&str; 16] = [
     "CALLER",
     "SERVICE",
     "ROUTE",
@@ -198,7 +214,11 @@ const HEADING: [&str; 15] = [
     "TOP FAILURE",
     "QUEUE",
     "WORK",
+    "VERSION",
 ];
+/// Places in `HEADING`.
+const RATE: usize = 4;
+const VERSION: usize = 15;
 
 #[cfg(test)]
 mod tests {
@@ -234,6 +254,24 @@ mod tests {
         for part in ["waiting now: 7 for pay", "QUEUE WORK TOP FAILURE", "900ms 200ms"] {
             assert!(output.contains(part), "{output}");
         }
+    }
+
+    #[test]
+    fn versions_stand_below_their_sum() {
+        let row = |version: Option<&str>, rate| TrafficRow {
+            to: "pay".to_owned(),
+            version: version.map(str::to_owned),
+            rate,
+            ..TrafficRow::default()
+        };
+        let table = |row| text(&Traffic { items: vec![row], ..Traffic::default() }, Detail::Service);
+        assert!(!table(row(None, 1.0)).contains("VERSION"));
+        let output =
+            table(TrafficRow { versions: vec![row(None, 1.0), row(Some("v2"), 2.0)], ..row(None, 3.0) });
+        let lines =
+            output.lines().skip(2).map(|line| line.split_whitespace().skip(1).take(3).collect::<Vec<_>>());
+        let lines: Vec<_> = lines.map(|words| words.join(" ")).collect();
+        assert_eq!(lines, ["SERVICE VERSION RATE", "pay (all) 3.0/s", "pay - 1.0/s", "pay v2 2.0/s"]);
     }
 
     #[test]

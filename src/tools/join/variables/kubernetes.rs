@@ -31,12 +31,15 @@ use outrigger_identity::{
 };
 use outrigger_rt::{clock, files::Existing};
 use outrigger_types::{
-    TrustDomain,
+    TrustDomain, VERSION_TAG,
     kubernetes::{account_name, node_name},
 };
 
 /// The variable that selects this start.
 pub(super) const KIND: &str = "OUTRIGGER_KUBERNETES";
+
+/// The pod's labels `version` and `app.kubernetes.io/version`. The kubelet leaves a variable empty if the label is missing.
+const VERSION_LABELS: [&str; 2] = ["OUTRIGGER_LABEL_VERSION", "OUTRIGGER_LABEL_APP_VERSION"];
 
 /// This pod.
 pub(super) struct Pod {
@@ -97,7 +100,9 @@ impl Pod {
         });
         let mesh_port = if server.is_none() { parsed(variables, "OUTRIGGER_MESH_PORT")? } else { None };
         let pod = Some(PodSettings { namespace: namespace.clone(), admin, mesh_port, role });
-        let machine = Machine { app: None, node: None, pod, ..machine };
+        let mut machine = Machine { app: None, node: None, pod, ..machine };
+        let version = VERSION_LABELS.into_iter().find_map(variables);
+        machine.tags.extend(version.map(|version| (VERSION_TAG.to_owned(), version)));
         Ok(Self { machine, namespace, servers, volume, server })
     }
 

@@ -105,7 +105,7 @@ def poll_sparingly(tab: Tab) -> None:
         document.dispatchEvent(new Event("visibilitychange"));
     }"""
     tab.go("Routes")
-    check(paths_asked() <= {"status", "routes"}, "pages that were left ask nothing")
+    check(paths_asked() <= {"status", "routes", "mesh/traffic?by=route"}, "pages that were left ask nothing")
     tab.go("Overview")
     tab.page.evaluate(hide, True)
     check(not paths_asked(), "a hidden tab asks nothing")

@@ -8,6 +8,7 @@ import shutil
 from collections.abc import Iterator
 
 from harness.checks import check
+from harness.hosts import ask
 from harness.needs import not_tried
 from harness.programs import ROOT
 from tools.kubernetes import site, webhook
@@ -61,6 +62,29 @@ def sidecar_values() -> None:
     check(until(lambda: "OR219" in attempt("kubectl", "logs", "-n", "values", "wrong", "-c", "outrigger").stdout, "an error", 60),
           "  but cannot change its identity")
     kubectl("delete namespace values --wait=false")
+
+
+def version_labels() -> None:
+    site.install()
+    namespace("labels")
+    instances = [pod(name, "api") for name in ("short", "long")]
+    instances[0]["metadata"]["labels"] = {"app": "api", "version": "v1", "app.kubernetes.io/version": "1.0"}
+    instances[1]["metadata"]["labels"] = {"app": "api", "app.kubernetes.io/version": "1.10"}
+    apply("labels", *instances, service("api"), pod("web", "web"), allow("web.labels", "api.labels"))
+    address = ready("labels", "web")[0]["status"]["podIP"]
+    ready("labels", "api", 2)
+    expect("labels/web", "http://api/", "200 api/", "`web` calls `api`")
+    listed = json.loads(kubectl(f"exec -n {SERVERS} outrigger-0 -- outrigger members -o json"))["items"]
+    versions = {one["node"]: one["tags"].get("version") for one in listed if one["node"].endswith(".labels")}
+    check(versions == {"short.labels": "v1", "long.labels": "1.10", "web.labels": None}, "pods have the versions of their labels", versions)
+
+    def counted() -> set[str]:
+        execute("labels/web", "curl", "-sS", "http://api/")
+        series = r'outrigger_version_requests_total.*"api.labels_80",version="(.*)",result="served"} [1-9]'
+        return set(re.findall(series, ask(f"{address}:15020", "/metrics")[1]))
+
+    check(until(lambda: counted() == {"v1", "1.10"}, "both versions have requests"), "  and the caller of their Service counts by them")
+    kubectl("delete namespace labels --wait=false")
 
 
 def declared_ports() -> None:
@@ -203,4 +227,4 @@ def helm_template() -> None:
         run("kubectl", "delete", "--ignore-not-found", "-f-", given=rendered)
 
 
-CASES = (sidecar_values, declared_ports, classes_of_service, second_webhook, second_apply, probe_events, post_renderers)
+CASES = (sidecar_values, version_labels, declared_ports, classes_of_service, second_webhook, second_apply, probe_events, post_renderers)

@@ -148,6 +148,7 @@ fn resolve_others(registry: &Arc<Registry>) {
     drop(SpanMetrics::resolve(registry));
     drop(SlotMetrics::resolve(registry));
     drop(ClusterMetrics::resolve(registry, "shop").resolve_queue("shop"));
+    drop(VersionMetrics::resolve(registry, Direction::Outbound, "shop", "v1"));
     drop(StoreMetrics::resolve(registry));
     drop(TcpMetrics::resolve(registry, Direction::Outbound, "db"));
     TlsMetrics::resolve(registry, Direction::Inbound, &["expired"])

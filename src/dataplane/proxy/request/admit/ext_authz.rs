@@ -38,7 +38,7 @@ use crate::{
 use outrigger_policy::classify::Outcome;
 use outrigger_policy::retry::{Cause, Resendable, RetryParams};
 use outrigger_rt::clock;
-use outrigger_snapshot::{ExtAuthz, MeshSnapshot, Route, SelectionId, listeners::message::HeaderCase};
+use outrigger_snapshot::{ExtAuthz, MeshSnapshot, Route, listeners::message::HeaderCase};
 use outrigger_telemetry::metrics::{AuthzReason, ExtAuthzResult};
 use outrigger_types::{Direction, Flag};
 
@@ -125,16 +125,16 @@ fn copy_fields(from: &HeaderMap, names: &[HeaderName], to: &mut HeaderMap) {
 async fn call_service(authz: &ExtAuthz, request: &ClientRequest) -> Result<ExtAuthzDecision, ProxyError> {
     let cluster = &authz.cluster;
     let worker = &request.record.downstream.worker;
-    if cluster.awaits_checks() && !cluster.has_available(SelectionId::ALL, clock::now()) {
-        health::until_checked(cluster, SelectionId::ALL).await;
+    if cluster.awaits_checks() && !cluster.has_available(authz.selection, clock::now()) {
+        health::until_checked(cluster, authz.selection).await;
     }
     let started = clock::now();
     let Some(_active) = cluster.try_begin_request() else { return Err(ProxyError::overflow()) };
     let chosen = {
         let rng = &mut *worker.rng.borrow_mut();
-        let admitted = cluster.admit(SelectionId::ALL, &[], None, started, rng);
+        let admitted = cluster.admit(authz.selection, &[], None, started, rng);
         // Only a request can show whether the service has recovered.
-        admitted.or_else(|| cluster.admit_any(SelectionId::ALL, &[], started, rng))
+        admitted.or_else(|| cluster.admit_any(authz.selection, &[], started, rng))
     };
     let Some((index, mut admission)) = chosen else { return Err(ProxyError::no_endpoint()) };
     let pool = worker.pools.for_endpoint(&cluster.endpoints[index], cluster);

@@ -103,12 +103,14 @@ fn whole_seconds(time: Duration) -> u64 {
 
 /// Applies the fault, because the route is configured so, or because the client asked for it and may: delays the
 /// request, then lets it continue or returns the error to reply with.
-pub(super) async fn inject(route: &Route, fault: &Fault, request: &ClientRequest) -> Result<(), Reason> {
+pub(super) async fn inject(route: &Route, fault: &Fault, request: &mut ClientRequest) -> Result<(), Reason> {
     let roll = request.record.downstream.worker.rng.borrow_mut().u32(0..Percent::ROLLS);
     let decision = fault.params.decide(request.info.requested_fault, roll);
     if let Some(delay) = decision.delay {
         fault.metrics.record_delay();
-        tokio::time::sleep(delay.min(remaining_time(route, request))).await;
+        let delay = delay.min(remaining_time(route, request));
+        request.record.trail.fault_delay_millis = u32::try_from(delay.as_millis()).unwrap_or(u32::MAX);
+        tokio::time::sleep(delay).await;
     }
     let Some(status) = decision.abort else { return Ok(()) };
     fault.metrics.record_abort();

@@ -23,7 +23,7 @@ use crate::{
 };
 use outrigger_policy::{classify::Outcome, percent::Percent};
 use outrigger_rt::clock;
-use outrigger_snapshot::{Mirror, Route, SelectionId};
+use outrigger_snapshot::{Mirror, Route};
 use outrigger_telemetry::metrics::MirrorOutcome;
 
 /// Maximum body size of a mirrored request.
@@ -111,7 +111,7 @@ impl MirrorRequest {
         let Some(_active) = cluster.try_begin_request() else { return MirrorOutcome::Overflow };
         let picked = {
             let rng = &mut *self.worker.rng.borrow_mut();
-            cluster.pick(SelectionId::ALL, &[], None, started, rng)
+            cluster.pick(mirror.selection, &[], None, started, rng)
         };
         let chosen = picked.and_then(|index| Some((index, cluster.endpoints[index].admit(started)?)));
         let Some((index, mut admission)) = chosen else { return MirrorOutcome::Failed };

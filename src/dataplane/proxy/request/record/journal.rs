@@ -28,6 +28,8 @@ pub(crate) struct Trail {
     pub(super) not_retried: Option<RetryDenied>,
     /// Whether the response ended in a long wait for a part of its announced length.
     pub(crate) has_stalled: bool,
+    /// The delay that its route has injected.
+    pub(crate) fault_delay_millis: u32,
     /// Whether the current attempt uses the mutual TLS of the mesh.
     pub(super) is_mutual: bool,
     /// Start and end of the current attempt.
@@ -268,6 +270,7 @@ impl RequestRecord {
             is_mutual,
             started: self.started,
             queued: self.queued.total().unwrap_or_default(),
+            fault_delay_millis: trail.fault_delay_millis,
             sent: self.request_sent_at.unwrap_or(self.started).max(trail.started).max(dequeued),
             answered: self.head_sent_at.unwrap_or(now),
             ended: now,

@@ -37,7 +37,7 @@ use outrigger_rt::clock;
 use outrigger_snapshot::{ActiveRequest as ActiveRequestOf, Cluster, Endpoint, Route};
 use outrigger_telemetry::{
     access_log::{AccessRecord, CapturedHeaders, Failure, MessageKind},
-    metrics::{HttpMetrics, InFlight, RequestOutcome, RetryReason, VersionRequests},
+    metrics::{HttpMetrics, InFlight, RequestOutcome, RetryReason, VersionRequests, VersionResult},
     request_id::{self, REQUEST_ID, RequestId},
     trace::{NextHop, TraceId, TraceParams},
 };
@@ -415,6 +415,9 @@ impl RequestRecord {
     fn count(&self, metrics: &InFlight, outcome: &RequestOutcome<'_>, failure: Option<Failure>) {
         metrics.observe(outcome);
         self.count_for_canary(outcome);
+        if let Some(version) = self.endpoint.as_ref().and_then(|endpoint| endpoint.version_metrics.as_ref()) {
+            version.observe(self.version_result(failure), outcome);
+        }
         if let Some(watched) = metrics.watched().filter(|_| self.has_hidden_failure()) {
             watched.record_server_fault();
         }
@@ -423,6 +426,20 @@ impl RequestRecord {
         }
         if let Some(Failure { hop, reason }) = failure {
             metrics.record_failure(hop, reason);
+        }
+    }
+
+    fn version_result(&self, failure: Option<Failure>) -> VersionResult {
+        if self.status >= 500 || self.has_broken_off || self.has_grpc_fault() {
+            VersionResult::Failed
+        } else if self.has_error_status() {
+            VersionResult::Rejected
+        } else if failure.is_some_and(|failure| failure.hop != Hop::Client) {
+            VersionResult::Failed
+        } else if self.head_sent_at.is_none() && failure.is_some() {
+            VersionResult::Cancelled
+        } else {
+            VersionResult::Served
         }
     }
 
@@ -510,6 +527,7 @@ impl Drop for RequestRecord {
             route: self.route_name(),
             service: self.service.as_deref().unwrap_or(""),
             endpoint: self.endpoint.as_ref().map(|endpoint| &endpoint.address),
+            tags: self.endpoint.as_ref().map(|endpoint| &endpoint.tags),
             status: self.status,
             grpc_status: self.grpc_status,
             flag: self.flag,

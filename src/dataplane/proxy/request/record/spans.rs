@@ -290,6 +290,8 @@ impl Spans {
                 times: times(attempt.began, attempt.ended.unwrap_or(now)),
                 resend_count: resent,
                 endpoint: endpoint.map_or("", |endpoint| &endpoint.label),
+                node: endpoint.and_then(|endpoint| endpoint.node.as_deref()).unwrap_or_default(),
+                version: endpoint.and_then(|endpoint| endpoint.tags.version()).unwrap_or_default(),
                 status: attempt.status,
                 grpc_status: if is_last {
                     record.grpc_status.or(attempt.grpc_status)

@@ -154,6 +154,9 @@ impl Drop for Record<'_> {
     fn drop(&mut self) {
         let Some(result) = self.result else { return };
         self.metrics.record_close(result);
+        if let Some(version) = self.endpoint.as_ref().and_then(|endpoint| endpoint.version_metrics.as_ref()) {
+            version.record_connection(result);
+        }
         let now = clock::now();
         let (was_open, bytes) = (self.up.is_metered(), [self.up.total(), self.down.total()]);
         let ending = Ending { result, reason: self.reason, was_open, bytes, started: self.arrival.started };
@@ -167,6 +170,7 @@ impl Drop for Record<'_> {
             server_name: self.arrival.server_name,
             service: self.service.as_ref().map_or("", |cluster| &cluster.params.name),
             endpoint: self.endpoint.as_ref().map(|endpoint| &endpoint.address),
+            tags: self.endpoint.as_ref().map(|endpoint| &endpoint.tags),
             result: result.as_str(),
             reason: self.reason,
             failed: result.is_failure(),

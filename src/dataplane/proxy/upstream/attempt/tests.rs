@@ -203,6 +203,7 @@ fn cluster(address: SocketAddr, registry: &Arc<Registry>) -> Cluster {
         outlier_detection: None,
         slow_start: Duration::ZERO,
         instances_of: None,
+        subset: Tags::default(),
         only_healthy: false,
         panic_threshold_percent: Some(0),
         wait_for_instance: Duration::ZERO,
@@ -231,6 +232,7 @@ fn cluster(address: SocketAddr, registry: &Arc<Registry>) -> Cluster {
         cluster: Arc::clone(&live),
         service: Arc::clone(&params.name),
         metrics: Arc::clone(&metrics),
+        version_metrics: None,
         protection: Arc::new(protection),
     })];
     let selections = Selections::new(&params, &[], &endpoints, 0);

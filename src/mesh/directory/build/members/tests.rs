@@ -47,6 +47,7 @@ pub(crate) fn cluster(name: &str, source: EndpointSource, tls: UpstreamTlsParams
         outlier_detection: None,
         slow_start: std::time::Duration::ZERO,
         instances_of: None,
+        subset: Tags::default(),
         only_healthy: false,
         panic_threshold_percent: None,
         wait_for_instance: Duration::ZERO,
@@ -180,6 +181,17 @@ fn a_second_name_has_the_instances_of_the_first() {
     let found = discover_endpoints(&[of_mesh("api"), readers], &Demand::default(), &view(members));
     assert_eq!(found.instances["api"].endpoints.len(), 1);
     assert_eq!(found.instances["api-read"], found.instances["api"]);
+}
+
+#[test]
+fn a_name_for_a_subset_has_only_its_instances_even_if_they_drain() {
+    let old = ClusterParams { instances_of: Some("api".into()), subset: version("v1"), ..of_mesh("api-v1") };
+    let draining = Facts { tags: version("v1"), is_draining: true, ..facts("api", 1) };
+    let new = Facts { tags: version("v2"), ..facts("api", 2) };
+    let members = vec![member(1, Routable::LastResort, draining), member(2, Routable::Yes, new)];
+    let found = discover_endpoints(&[old], &Demand::default(), &view(members));
+    let versions: Vec<_> = found.instances["api-v1"].endpoints.iter().map(|one| one.tags.version()).collect();
+    assert_eq!(versions, [Some("v1")]);
 }
 
 #[test]

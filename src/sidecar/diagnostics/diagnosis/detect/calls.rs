@@ -178,7 +178,8 @@ fn share(traffic: &Traffic, part: u32, percent: u64, fate: Fate) -> Option<Fact<
 
 /// Among the failures that count as such: a 4xx does not.
 fn most_frequent(seen: &Observations, selects: impl Fn(&Failures) -> bool) -> Option<&Failures> {
-    let groups = seen.failures.iter().filter(|group| selects(group) && !group.is_client_error());
+    let groups =
+        seen.failures.iter().filter(|group| selects(group) && !group.is_client_error() && !group.is_delay());
     groups.max_by_key(|group| (group.count, group.last))
 }
 

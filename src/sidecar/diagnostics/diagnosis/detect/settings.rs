@@ -4,7 +4,7 @@ use super::calls::FAILING_PERCENT;
 use crate::diagnosis::{
     catalogue::{Concern, Kind, Kind::*, Severity},
     finding::{Fact, Finding, Findings},
-    observations::{Barrier, Failures, Outage, Traffic, Trouble, Way},
+    observations::{Barrier, FAULT_DELAY, Failures, Outage, Traffic, Trouble, Way},
 };
 use outrigger_journal::ANONYMOUS;
 use outrigger_process::changes::{Change, Edit, Topic};
@@ -13,6 +13,10 @@ use outrigger_types::RecordKind;
 impl Failures {
     pub(crate) fn is_denial(&self) -> bool {
         matches!(&*self.reason, "intentions" | "ext_authz" | "denied")
+    }
+
+    pub(crate) fn is_delay(&self) -> bool {
+        self.reason == FAULT_DELAY
     }
 
     pub(crate) fn is_client_error(&self) -> bool {
@@ -29,6 +33,7 @@ impl Failures {
         Some(match &*self.reason {
             _ if self.is_remote => return None,
             "request_timeout" | "try_timeout" => (CallsTimedOut, Topic::Timeout),
+            FAULT_DELAY => (CallsDelayed, Topic::Route),
             "rate_limit" => (CallsLimited, Topic::RateLimit),
             "service_limit" | "concurrency" | "max_requests" | "upstream_overflow" | "body_too_large" => {
                 (CallsRejected, Topic::Capacity)
@@ -91,6 +96,7 @@ fn weigh(finding: &mut Finding<'_>, group: &Failures, traffic: Option<&Traffic>)
     finding.severity = match finding.kind {
         _ if is_frequent && is_new => Severity::Warning,
         CallsUnrouted => Severity::Note,
+        CallsDelayed if !is_frequent => Severity::Note,
         // A client with a pool of connections makes few of them.
         ProtocolMismatch if group.is_tcp => Severity::Warning,
         // A route of the Gateway API answers like this for a backend that does not exist.

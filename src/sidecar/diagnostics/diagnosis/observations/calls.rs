@@ -29,6 +29,8 @@ observed! {
         source: Source,
         failed_lookup: Option<Error>,
         endpoint_count: usize,
+        /// Their number by version, if they have several. Those without the tag have the empty one.
+        versions: Vec<(String, usize)>,
         /// Whether it has `wait_for_instance`, and so is meant to have no instance at times.
         may_be_off: bool,
         /// Those with a problem, and the others unless the source is [`Source::Members`].
@@ -48,6 +50,7 @@ observed! {
     struct Endpoint {
         address: String,
         node: Option<String>,
+        version: Option<String>,
         /// Whether it is meant to get no requests at present.
         is_standby: bool,
         outage: Option<(Outage, Error)>,
@@ -91,7 +94,7 @@ observed! {
         /// The caller of inbound ones. Otherwise the called service, or the host if there is none.
         peer: String,
         route: String,
-        /// The code of the access log, or `direct_response` or `not_found`.
+        /// The code of the access log, or `direct_response`, `not_found` or [`FAULT_DELAY`].
         reason: String,
         /// Whether the called sidecar gave that reason.
         is_remote: bool,
@@ -217,6 +220,9 @@ pub(crate) enum Barrier {
     /// The rules have changed since.
     Lifted,
 }
+
+/// The reason of the requests that a route has delayed. They count when the delay begins, and need not fail.
+pub(crate) const FAULT_DELAY: &str = "fault_delay";
 
 impl Trouble {
     /// One or two requests may just have been hard ones.

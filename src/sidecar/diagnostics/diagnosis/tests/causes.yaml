@@ -382,3 +382,53 @@ the same if it denies callers because of that rule:
         unreadable_entries: [intentions/a]
   is: warning calls-denied db-1
   says: [upgrade the sidecar of db-1, keep the entry]
+
+a version is one cause, whether its instances or their callers notice:
+  mesh:
+    members:
+      - member: web-1
+        calls:
+          - service: pay
+            endpoint_count: 5
+            versions: [[v1, 2], [v2, 3]]
+            endpoints:
+              - { node: pay-3, version: v2, trouble: &slow_version [{ slow: { responses: 5, millis: 500, others_micros: 9 } }, 0] }
+              - { node: pay-4, version: v2, trouble: *slow_version }
+      - { at: 1000, member: { node: pay-5, service: pay, app_version: v2 }, application: { traffic: { slowness: [500, 9] } } }
+  is: warning application-slow pay-3 pay-4 pay-5
+  says: ['"version":"v2"', send no requests to v2]
+
+some instances of a version do not speak against it:
+  mesh:
+    members:
+      - member: web-1
+        calls:
+          - service: pay
+            endpoint_count: 5
+            versions: [[v1, 2], [v2, 3]]
+            endpoints: [{ node: pay-3, version: v2, trouble: *slow_version }, { node: pay-4, version: v2, trouble: *slow_version }]
+  is: warning endpoint-slow pay-3 | warning endpoint-slow pay-4
+  says: ['"version":null']
+
+if all versions are slow, none is to blame:
+  mesh:
+    members:
+      - { at: 1000, member: { node: pay-1, service: pay, app_version: v1 }, application: { traffic: { slowness: [500, 9] } } }
+      - { at: 1000, member: { node: pay-2, service: pay, app_version: v2 }, application: { traffic: { slowness: [500, 9] } } }
+  is: warning application-slow pay-1 pay-2
+  says: ['"version":null']
+
+an instance that waits for an injected delay is not to blame:
+  mesh:
+    members:
+      - member: web-1
+        calls:
+          - service: cart
+            endpoint_count: 2
+            endpoints: [{ node: cart-1, trouble: &held_up [{ silent: { stuck: 9, given_up: 0, seconds: 6 } }, 0] }]
+            traffic: { requests: { stuck: 9 } }
+      - member: cart-1
+        application: { trouble: *held_up, traffic: { requests: { stuck: 9 } } }
+        failures: [{ peer: pay, route: slow, reason: fault_delay, millis: 7000, count: 9, total: 9 }]
+  is: error calls-delayed cart-1; cart>pay; web>cart
+  says: [the route `slow`, is delayed by 7s]

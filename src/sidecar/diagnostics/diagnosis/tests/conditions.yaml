@@ -627,3 +627,32 @@ requests have waited for a first instance in vain:
 a service that may be off is no problem while nobody waits for it:
   seen: { calls: [{ service: pay, may_be_off: true }, { service: api.app_80, source: { pods: 0 }, may_be_off: true }] }
   is: ""
+
+a delay that a route injects is named with its route, and explains the timeouts:
+  seen:
+    calls: [{ service: pay, endpoint_count: 1, traffic: { requests: { total: 40, failed: 40 } } }]
+    failures:
+      - { peer: pay, route: slow, reason: fault_delay, millis: 7000, count: 40, total: 40 }
+      - { peer: pay, route: slow, reason: request_timeout, status: 504, millis: 1000, count: 40, total: 40 }
+  is: warning calls-delayed | so calls-timed-out | so service-failing
+  says: [the route `slow` injects faults, a delay of 7s]
+
+a delay of few requests is a note:
+  seen:
+    calls: [{ service: pay, endpoint_count: 1, traffic: { requests: { total: 400 } } }]
+    failures: [{ peer: pay, route: tester, reason: fault_delay, millis: 7000, count: 1, total: 1 }]
+  is: note calls-delayed
+
+a caller names a slow version once, and a single instance with its version:
+  seen:
+    calls:
+      - service: pay
+        endpoint_count: 6
+        versions: [[v1, 3], [v2, 3]]
+        endpoints:
+          - { node: pay-1, version: v1, trouble: &slow_version [{ slow: { responses: 5, millis: 500, others_micros: 9 } }, 0] }
+          - { node: pay-4, version: v2, trouble: *slow_version }
+          - { node: pay-5, version: v2, trouble: *slow_version }
+          - { node: pay-6, version: v2, trouble: *slow_version }
+  is: warning endpoint-slow
+  says: [version v2 (all 3 instances) is slow, (version v1) is slow]

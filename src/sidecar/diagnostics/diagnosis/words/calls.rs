@@ -7,6 +7,7 @@ use crate::diagnosis::{
     catalogue::Kind,
     finding::{Fact, Fate, Finding, Shortage},
     observations::*,
+    versions::{self, Suspect},
 };
 use outrigger_api::sidecar::{ConnectionCounts, RequestCounts};
 use outrigger_process::changes::Topic;
@@ -56,7 +57,30 @@ pub(super) fn endpoint(finding: &Finding<'_>, endpoint: &Endpoint, view: View) -
 
 fn named_state(finding: &Finding<'_>, endpoint: &Endpoint) -> String {
     let node = endpoint.node.as_ref().map(|node| format!("{node} at ")).unwrap_or_default();
-    format!("{node}{} {}", endpoint.address, state(finding, endpoint))
+    let version =
+        endpoint.version.as_ref().filter(|_| finding.call.is_some_and(|call| !call.versions.is_empty()));
+    let version = version.map(|version| format!(" (version {version})")).unwrap_or_default();
+    format!("{node}{}{version} {}", endpoint.address, state(finding, endpoint))
+}
+
+/// The state of each endpoint in `group`, as its caller sees it. A version stands for its instances if all of them are there.
+pub(super) fn states(group: &[&Finding<'_>]) -> Vec<String> {
+    let blamed = versions::blamed(group.iter().copied(), std::slice::from_ref(group[0].observer));
+    let mut states = Vec::new();
+    for (at, finding) in group.iter().enumerate() {
+        let (Fact::Trouble(Some(endpoint), _) | Fact::Outage(endpoint)) = finding.fact else { continue };
+        let suspect = Suspect::of(finding).filter(|suspect| blamed.contains(suspect));
+        let is_alike = |other: &&&Finding<'_>| suspect.is_some() && Suspect::of(other) == suspect;
+        match (suspect, group.iter().filter(is_alike).count()) {
+            (Some(_), 2..) if group[..at].iter().any(|other| is_alike(&other)) => {}
+            (Some(Suspect { version, .. }), count @ 2..) => {
+                states
+                    .push(format!("version {version} (all {count} instances) {}", state(finding, endpoint)));
+            }
+            _ => states.push(named_state(finding, endpoint)),
+        }
+    }
+    states
 }
 
 fn state(finding: &Finding<'_>, endpoint: &Endpoint) -> String {
@@ -76,14 +100,10 @@ fn state(finding: &Finding<'_>, endpoint: &Endpoint) -> String {
 }
 
 pub(super) fn some_out(group: &[&Finding<'_>]) -> String {
-    let states = group.iter().filter_map(|finding| match finding.fact {
-        Fact::Outage(endpoint) => Some(named_state(finding, endpoint)),
-        _ => None,
-    });
     let Some(Call { service, endpoint_count, unused_members, panic_threshold, .. }) = group[0].call else {
         return String::new();
     };
-    let states = first_of(states, 3, ", ") + &clause(UNUSED, unused_members);
+    let states = first_of(states(group), 3, ", ") + &clause(UNUSED, unused_members);
     let panic = panic_threshold.map(|percent| {
         format!(
             "; they still get requests, because less than the `panic_threshold` of {percent} % is healthy"
@@ -193,6 +213,7 @@ pub(super) fn share(finding: &Finding<'_>, part: u64, all: u64, fate: Fate) -> S
 fn also_failing(finding: &Finding<'_>) -> Option<String> {
     let first = finding.failures.filter(|group| group.is_inbound)?.first;
     let outbound = finding.observer.failures.iter().filter(|group| !group.is_inbound && group.count > 0);
+    let outbound = outbound.filter(|group| !group.is_delay());
     let Failures { total, peer, reason, .. } =
         outbound.filter(|group| group.first >= first.saturating_sub(1)).max_by_key(|group| group.total)?;
     Some(format!("; since then, {total} of its own calls to `{peer}` ended with `{reason}`"))
@@ -250,6 +271,12 @@ pub(super) fn failures(finding: &Finding<'_>, group: &Failures) -> String {
         ("try_timeout", _) => format!("the timeout of each attempt ended {calls}"),
         ("rate_limit", _) => format!("the rate limit `{rule}` of `{callee}` rejected {count}"),
         ("fault_injected", _) => format!("the route `{route}` injects faults: {calls} got status {status}"),
+        (FAULT_DELAY, _) if group.millis == 0 => {
+            format!("the route `{route}` injects faults: {calls} got the delays that their clients asked for")
+        }
+        (FAULT_DELAY, _) => {
+            format!("the route `{route}` injects faults: {calls} got a delay of {}", millis(group.millis))
+        }
         ("direct_response", _) => {
             format!("the route `{route}` answers by itself: {calls} got status {status}")
         }
@@ -343,6 +370,12 @@ pub(crate) fn effect(
     }
     let groups =
         callers().flat_map(|seen| &seen.failures).filter(|group| !group.is_inbound && group.peer == to);
+    let delay =
+        groups.clone().filter(|group| group.is_delay() && group.count > 0).map(|group| group.millis).max();
+    parts.extend(delay.map(|delay| match delay {
+        0 => "is delayed".to_owned(),
+        _ => format!("is delayed by {}", millis(delay)),
+    }));
     let rejected = groups.filter(|group| {
         group.count > 0
             && group.status >= 400
@@ -363,9 +396,23 @@ pub(crate) fn effect(
         None if calls.iter().any(|call| call.traffic.slowness.is_some()) => "is slow".into(),
         None if calls.iter().all(is_down) => "is served by unhealthy instances".into(),
         None if calls.iter().any(|call| call.failed_lookup.is_some()) => "uses old addresses".into(),
-        None if calls.iter().any(has_bad_endpoint) => "depends on the other instances".into(),
+        None if calls.iter().any(has_bad_endpoint) => {
+            match calls.iter().find_map(|call| slow_version(call)) {
+                Some(version) => format!("is slow at version {version}"),
+                None => "depends on the other instances".into(),
+            }
+        }
         None => return None,
     })
+}
+
+/// A version whose instances are all slow. A route may insist on it, so that the others cannot take its requests.
+fn slow_version(call: &Call) -> Option<&String> {
+    let is_slow = |one: &&Endpoint| matches!(one.trouble, Some((Trouble::Slow { .. }, _)));
+    let slow = |version| {
+        call.endpoints.iter().filter(is_slow).filter(|one| one.version.as_ref() == Some(version)).count()
+    };
+    call.versions.iter().find(|(version, count)| slow(version) == *count).map(|(version, _)| version)
 }
 
 const UNUSED: &str = "; already out of use: ";

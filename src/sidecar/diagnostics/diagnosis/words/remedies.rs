@@ -43,6 +43,15 @@ pub(super) fn remedy(group: &[&Finding<'_>], view: View) -> String {
     }
 }
 
+/// The remedy for a problem of all instances of a version. `otherwise` is that for one instance.
+pub(crate) fn version_remedy(service: &str, version: &str, otherwise: &str) -> String {
+    format!(
+        "`outrigger top --to {}` compares the versions; send no requests to {}, or roll it back; otherwise {otherwise}",
+        word(service),
+        word(version)
+    )
+}
+
 /// The remedy if all of `group` are at sidecars that are too old for an entry. To change or remove it would take it from the others.
 fn upgrade(group: &[&Finding<'_>]) -> Option<String> {
     let keys: Option<Vec<_>> = group.iter().map(|finding| unreadable_entry(finding)).collect();

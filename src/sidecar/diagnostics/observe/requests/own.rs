@@ -1,11 +1,12 @@
 //! Answers questions about the requests in this sidecar's journal.
 
-use std::{cmp::Reverse, sync::Arc};
+use std::{cmp::Reverse, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
     members::{self, Role, Sidecar},
+    observe::versions::Versions,
     status::endpoint_state::wall_time,
 };
 use outrigger_api::mesh::{ConnectionHop, RequestAttempt, RequestHop};
@@ -17,6 +18,8 @@ use outrigger_types::{Direction, GrpcStatus, Mono};
 /// Most IDs in a question, and most hops in its answer.
 pub(super) const MAX_IDS: usize = 32;
 pub(super) const MAX_HOPS: usize = 50;
+/// Most calls that are guessed for one request.
+const MAX_SERIES: usize = 10;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -86,8 +89,11 @@ fn page(sidecar: &Sidecar, question: &Question, role: &Role) -> Result<Page, Str
         ),
         Question::Ids(ids) => with_ids(&journal.kept(), &ids[..ids.len().min(MAX_IDS)]),
     };
-    let found =
-        |entry: &Arc<Entry>| Found { hop: hop(entry, &service), started: millis(Mono::ZERO, entry.started) };
+    let versions = Versions::new(sidecar);
+    let found = |entry: &Arc<Entry>| Found {
+        hop: hop(entry, &service, &versions),
+        started: millis(Mono::ZERO, entry.started),
+    };
     Ok(Page { hops: entries.iter().map(found).collect(), skipped })
 }
 
@@ -103,8 +109,15 @@ fn with_ids(kept: &[Arc<Entry>], ids: &[String]) -> (Vec<Arc<Entry>>, u64) {
     let matching = kept.iter().filter(|entry| ids.iter().any(|id| entry.has_id(id)));
     let (mut found, skipped) = newest(matching.cloned().collect(), MAX_HOPS);
     if found.iter().all(|entry| entry.direction == Direction::Inbound) {
-        let guess = found.iter().find_map(|served| probable_call(kept, served));
-        found.extend(guess.cloned());
+        let guess = found.iter().find_map(|served| {
+            let one = probable_call(kept, served);
+            let series = probable_series(kept, served);
+            let has_one = |series: &Vec<&Arc<Entry>>| {
+                one.is_none_or(|one| series.iter().any(|call| Arc::ptr_eq(call, one)))
+            };
+            series.filter(has_one).or_else(|| one.map(|one| vec![one]))
+        });
+        found.extend(guess.into_iter().flatten().cloned());
     }
     (found, skipped)
 }
@@ -126,7 +139,26 @@ fn probable_call<'a>(kept: &'a [Arc<Entry>], served: &Entry) -> Option<&'a Arc<E
     (!call.has_inherited_id).then_some(call)
 }
 
-fn hop(entry: &Entry, service: &str) -> RequestHop {
+/// Calls that the application made one after the other while it had `served`, if together they explain its delay.
+fn probable_series<'a>(kept: &'a [Arc<Entry>], served: &Entry) -> Option<Vec<&'a Arc<Entry>>> {
+    let (mut series, mut free_from, mut total) = (Vec::new(), served.sent, Duration::ZERO);
+    while series.len() < MAX_SERIES {
+        let calls = kept.iter().filter(|call| {
+            call.direction == Direction::Outbound
+                && call.started >= free_from
+                && call.started < call.ended
+                && call.ended <= served.answered
+        });
+        let Some(call) = calls.min_by_key(|call| call.started) else { break };
+        (free_from, total) = (call.ended, total + call.ended.since(call.started));
+        series.push(call);
+    }
+    let waited = served.answered.since(served.sent);
+    let explains = waited >= SLOW && total >= waited / 2 && !served.attempts.is_empty();
+    (explains && series.iter().all(|call| !call.has_inherited_id)).then_some(series)
+}
+
+fn hop(entry: &Entry, service: &str, versions: &Versions<'_>) -> RequestHop {
     let (texts, (from, to)) = (entry.texts(), entry.call().ends(service));
     let present = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let mut attempts: Vec<_> = entry.attempts.iter().collect();
@@ -134,6 +166,10 @@ fn hop(entry: &Entry, service: &str) -> RequestHop {
     let attempt = |Attempt { endpoint, started, ended }: &Attempt| RequestAttempt {
         endpoint: endpoint.to_string(),
         node: None,
+        version: versions
+            .called(entry.call(), endpoint)
+            .filter(|_| entry.direction == Direction::Outbound)
+            .map(str::to_owned),
         result: ended.map_or("given_up".to_owned(), |(_, result)| {
             result.map_or_else(str::to_owned, |status| status.to_string())
         }),
@@ -145,6 +181,7 @@ fn hop(entry: &Entry, service: &str) -> RequestHop {
     RequestHop {
         at: humantime::format_rfc3339_millis(wall_time(entry.started)).to_string(),
         node: String::new(),
+        version: versions.own().map(str::to_owned),
         direction: entry.direction.as_str().to_owned(),
         from: from.to_owned(),
         to: to.to_owned(),
@@ -167,6 +204,7 @@ fn hop(entry: &Entry, service: &str) -> RequestHop {
         duration_ms: millis(entry.started, entry.ended),
         send_ms: millis(entry.started, sent),
         queue_ms: entry.queued.as_micros() as f64 / 1e3,
+        fault_delay_ms: f64::from(entry.fault_delay_millis).min(millis(entry.started, sent)),
         wait_ms: millis(sent, entry.answered),
         body_ms: millis(entry.answered, entry.ended),
         connection: entry.transfer.as_ref().map(|transfer| ConnectionHop {

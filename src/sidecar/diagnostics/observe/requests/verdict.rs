@@ -1,7 +1,9 @@
 //! Finds the hop at which a request failed or lost its time, and says why.
 
+use std::time::UNIX_EPOCH;
+
 use super::tree::is_inbound;
-use crate::observe::figures::format_millis;
+use crate::{diagnosis::words::first_of, observe::figures::format_millis};
 use outrigger_api::mesh::{RequestHop, TreeHop};
 use outrigger_journal::SLOW;
 use outrigger_types::{counted, short_duration};
@@ -21,9 +23,15 @@ pub(super) fn judge(tree: &mut [TreeHop], id: &str) -> String {
         path.push(next);
     }
     let last = path[path.len() - 1];
+    let how = if has_failed(&tree[root].hop) { "failed" } else { "was delayed" };
+    if let Some(calls) = slow_calls(tree, last) {
+        calls.iter().for_each(|call| tree[*call].is_cause = true);
+        let doubt = if path.iter().chain(&calls).any(|at| tree[*at].is_inferred) { "probably " } else { "" };
+        let place = instance(&tree[last].hop.node, tree[last].hop.version.as_ref());
+        return format!("the request {how} {doubt}at {place}: {}", why_calls(tree, last, &calls));
+    }
     tree[last].is_cause = true;
     let hop = &tree[last].hop;
-    let how = if has_failed(&tree[root].hop) { "failed" } else { "was delayed" };
     let doubt = if path.iter().any(|at| tree[*at].is_inferred) { "probably " } else { "" };
     // The sidecars further on learn of a timeout as the deadline of their caller.
     let timer = path
@@ -32,10 +40,12 @@ pub(super) fn judge(tree: &mut [TreeHop], id: &str) -> String {
         .find_map(|hop| Some(format!("; the timer at {} fired: {}", hop.node, hop.timer.as_ref()?)));
     // The member that answered has not told its part.
     let is_relayed = matches!(hop.failed_at.as_deref(), None | Some("application" | "remote_sidecar"));
-    let place = match hop.attempts.last().and_then(|attempt| attempt.node.as_ref()) {
-        Some(next) if is_relayed && has_failed(hop) => format!("at or behind {next}"),
-        _ => format!("at {}", hop.node),
-    };
+    let place =
+        match hop.attempts.last().and_then(|last| Some(instance(last.node.as_ref()?, last.version.as_ref())))
+        {
+            Some(next) if is_relayed && has_failed(hop) => format!("at or behind {next}"),
+            _ => format!("at {}", instance(&hop.node, hop.version.as_ref())),
+        };
     let what = if tree[root].hop.connection.is_some() { "connection" } else { "request" };
     format!("the {what} {how} {doubt}{place}: {}{}", why(hop), timer.unwrap_or_default())
 }
@@ -44,11 +54,55 @@ fn has_failed(hop: &RequestHop) -> bool {
     hop.reason.is_some() || hop.status >= 400 || hop.grpc_status.as_ref().is_some_and(|status| status != "OK")
 }
 
+fn instance(name: &str, version: Option<&String>) -> String {
+    version.map_or_else(|| name.to_owned(), |version| format!("{name} ({version})"))
+}
+
+fn children(tree: &[TreeHop], at: usize) -> impl Iterator<Item = usize> + Clone {
+    let below = (at + 1..tree.len()).take_while(move |child| tree[*child].depth > tree[at].depth);
+    below.filter(move |child| tree[*child].depth == tree[at].depth + 1)
+}
+
+/// The calls of the application at the hop `at`, if together they took most of its time, and none did so alone.
+fn slow_calls(tree: &[TreeHop], at: usize) -> Option<Vec<usize>> {
+    let hop = &tree[at].hop;
+    let is_own_error = has_failed(hop) && hop.timer.is_none() && hop.failed_at.as_deref() != Some("client");
+    let calls: Vec<_> = children(tree, at).collect();
+    let longest = calls.iter().map(|call| tree[*call].hop.duration_ms).fold(0.0, f64::max);
+    let busy = busy_millis(tree, &calls);
+    let explains = busy * 2.0 >= hop.duration_ms.max(SLOW.as_secs_f64() * 1e3) && longest * 1.5 < busy;
+    (is_inbound(hop) && !is_own_error && explains).then_some(calls)
+}
+
+/// The time in which at least one of `calls` was running. They are from one sidecar, and sorted by their start.
+fn busy_millis(tree: &[TreeHop], calls: &[usize]) -> f64 {
+    let (mut busy, mut until) = (0.0, 0.0_f64);
+    for hop in calls.iter().map(|call| &tree[*call].hop) {
+        let start = humantime::parse_rfc3339(&hop.at).ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+        let start = start.unwrap_or_default().as_secs_f64() * 1e3;
+        let end = until.max(start + hop.duration_ms);
+        busy += end - until.max(start);
+        until = end;
+    }
+    busy
+}
+
+fn why_calls(tree: &[TreeHop], at: usize, calls: &[usize]) -> String {
+    let each = calls.iter().map(|call| &tree[*call].hop).map(|hop| {
+        let to = if hop.to.is_empty() { &hop.host } else { &hop.to };
+        let timer = hop.timer.as_ref().map(|timer| format!(" ({timer})")).unwrap_or_default();
+        format!("to {to}, {}{timer}", why(hop))
+    });
+    let [busy, all] = [busy_millis(tree, calls), tree[at].hop.duration_ms].map(format_millis);
+    format!("{} calls of the application took {busy} of its {all}: {}", calls.len(), first_of(each, 3, "; "))
+}
+
 /// The child that explains the hop `at`: the last that failed, or else one that took most of the time.
 fn culprit(tree: &[TreeHop], at: usize) -> Option<usize> {
-    let TreeHop { depth, hop, .. } = &tree[at];
-    let below = (at + 1..tree.len()).take_while(|child| tree[*child].depth > *depth);
-    let children = below.filter(|child| tree[*child].depth == depth + 1);
+    if slow_calls(tree, at).is_some() {
+        return None;
+    }
+    let (hop, children) = (&tree[at].hop, children(tree, at));
     let failed = children
         .clone()
         .filter(|child| has_failed(&tree[*child].hop) && (has_failed(hop) || !is_inbound(hop)));
@@ -69,10 +123,13 @@ fn why(hop: &RequestHop) -> String {
     let last = hop.attempts.last();
     let target = match last {
         _ if is_inbound(hop) => "the application".to_owned(),
-        Some(attempt) => attempt.node.clone().unwrap_or_else(|| format!("{to} at {}", attempt.endpoint)),
+        Some(attempt) => {
+            let name = attempt.node.clone().unwrap_or_else(|| format!("{to} at {}", attempt.endpoint));
+            instance(&name, attempt.version.as_ref())
+        }
         None => to.clone(),
     };
-    if let Some(text) = why_queued(hop, &target) {
+    if let Some(text) = why_injected(hop).or_else(|| why_queued(hop, &target)) {
         return text;
     }
     let (waited, address) = (format_millis(hop.wait_ms), last.map_or("", |attempt| &attempt.endpoint));
@@ -101,6 +158,10 @@ fn why(hop: &RequestHop) -> String {
         }
         ("", _) if !has_failed(hop) => format!("{target} took {waited}"),
         ("" | "status" | "grpc_status", _) => format!("{target} answered {answer}"),
+        // The called sidecar was the first to notice that a timeout of this one has expired.
+        ("deadline", "remote_sidecar") if hop.timer.is_some() => {
+            format!("{target} did not finish within {waited}")
+        }
         (reason, "remote_sidecar") => format!("the sidecar of {target} answered {answer} ({reason})"),
         ("intentions", _) => match hop.rule.as_deref() {
             Some("default_action") => format!("no rule allows this call of {from} → {to}"),
@@ -130,6 +191,14 @@ fn why(hop: &RequestHop) -> String {
         (reason, "client") => format!("the client's request was invalid or incomplete ({reason})"),
         (reason, _) => format!("the sidecar rejected it with {answer} ({reason})"),
     }
+}
+
+/// The reason for a request that has spent most of its time in an injected delay, and has not failed for another one.
+fn why_injected(hop: &RequestHop) -> Option<String> {
+    let is_out_of_time = hop.timer.is_some() || hop.reason.as_deref() == Some("downstream_closed");
+    let route = hop.route.as_ref().filter(|_| hop.fault_delay_ms * 2.0 > hop.duration_ms)?;
+    (!has_failed(hop) || is_out_of_time)
+        .then(|| format!("the route `{route}` injected a delay of {}", format_millis(hop.fault_delay_ms)))
 }
 
 /// The reason for a request that the queue has rejected, or that has spent most of its time there.
@@ -184,6 +253,37 @@ mod tests {
             verdict(&chain),
             "the request failed at n1: the application took 900ms; the timer at n0 fired: t"
         );
+    }
+
+    /// The verdict on a page of 1.1 s whose calls, each with its start and duration, have timed out.
+    fn page(calls: &[(u32, u32)]) -> (String, Vec<bool>) {
+        let page = json!({ "node": "web-1", "direction": "inbound", "status": 200, "duration_ms": 1100, "wait_ms": 1100, "attempts": [{}] });
+        let call = |(start, millis): &(u32, u32)| {
+            json!({ "depth": 1, "hop": {
+                "at": format!("2027-01-01T00:00:00.{start:03}Z"), "node": "web-1", "to": "pay", "status": 504,
+                "reason": "request_timeout", "duration_ms": millis, "wait_ms": millis, "attempts": [{ "node": "pay-1" }],
+            } })
+        };
+        let hops = [json!({ "hop": page })].into_iter().chain(calls.iter().map(call));
+        let mut tree: Vec<TreeHop> = serde_json::from_value(hops.collect()).unwrap();
+        (judge(&mut tree, ""), tree.iter().map(|hop| hop.is_cause).collect())
+    }
+
+    #[test]
+    fn calls_that_take_most_of_the_time_together_are_all_named() {
+        let (text, causes) = page(&[(20, 500), (530, 500)]);
+        let call = "to pay, pay-1 did not finish within 500ms";
+        let lead = "the request was delayed at web-1: 2 calls of the application took 1s of its 1.1s";
+        assert_eq!((text, causes), (format!("{lead}: {call}; {call}"), vec![false, true, true]));
+        assert_eq!(page(&[(0, 560), (570, 500)]).1, [false, true, true], "one takes just over half");
+        assert_eq!(page(&[(0, 900), (910, 100)]).1, [false, true, false], "one takes nearly all");
+        assert_eq!(page(&[(0, 400), (1, 400), (2, 400)]).1, [true, false, false, false], "they overlap");
+    }
+
+    #[test]
+    fn an_injected_delay_is_blamed_on_its_route() {
+        let hop = json!({ "route": "slow", "status": 200, "duration_ms": 7010, "fault_delay_ms": 7000 });
+        assert_eq!(verdict(&[hop]), "the request was delayed at n0: the route `slow` injected a delay of 7s");
     }
 
     #[test]

@@ -82,6 +82,7 @@ impl<'a> Collector<'a> {
                 node: self.running.bundle.node().to_string(),
                 service: service.to_string(),
                 version: env!("CARGO_PKG_VERSION").to_owned(),
+                app_version: self.running.bundle.directory.local.tags.version().map(str::to_owned),
                 state: state.not_ready_reason().or(invalid).unwrap_or("ready").to_owned(),
                 config_hash: self.running.hash.clone(),
                 shared_revision: self.running.shared.revision.0,

@@ -2,16 +2,18 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    sync::Arc,
     time::Duration,
 };
 
 use super::{streak::MAX_PAUSE, trend::Trends};
 use crate::{
-    diagnosis::observations::Failures,
+    diagnosis::observations::{FAULT_DELAY, Failures},
     status::endpoint_state::{unix, wall_time},
 };
-use outrigger_directory::PASSTHROUGH;
+use outrigger_directory::{NO_ROUTE, PASSTHROUGH};
 use outrigger_journal::{Entry, Journal};
+use outrigger_snapshot::{MeshSnapshot, RouteAction};
 use outrigger_types::{Direction, Flag, Hop, Mono};
 
 #[derive(Debug, Default)]
@@ -19,6 +21,8 @@ pub(super) struct FailureGroups {
     /// By direction, peer, route and reason.
     groups: BTreeMap<(bool, String, String, &'static str), Group>,
     checked: Mono,
+    /// The delays that each route had injected at the last check. Its counter outlives its `fault`, and so does this.
+    delays: BTreeMap<Arc<str>, u64>,
 }
 
 #[derive(Debug, Default)]
@@ -29,7 +33,44 @@ struct Group {
     added: VecDeque<(Mono, u32)>,
 }
 
+impl Group {
+    fn count(&mut self, count: u32, ended: Mono, now: Mono) {
+        self.last = self.last.max(ended);
+        match self.added.back_mut() {
+            Some((at, sum)) if now.since(*at).as_secs() == 0 => *sum = sum.saturating_add(count),
+            _ => self.added.push_back((now, count)),
+        }
+        self.failures.total = self.failures.total.saturating_add(count);
+        self.failures.last = unix(wall_time(self.last));
+    }
+}
+
 impl FailureGroups {
+    /// Adds the delays that routes have begun since the last check. The journal would have them only after their end, by when the
+    /// application seems to hang. Call it before [`Self::update`].
+    pub(super) fn add_delays(&mut self, snapshot: &MeshSnapshot, now: Mono) {
+        for route in snapshot.built_routes() {
+            let Some(fault) = &route.traffic.fault else { continue };
+            let delays = fault.metrics.delays();
+            let new = delays.saturating_sub(self.delays.insert(Arc::clone(&route.name), delays).unwrap_or(0));
+            let called = match &route.action {
+                _ if new == 0 => continue,
+                RouteAction::Forward(forward) => forward.shares.iter().max_by_key(|share| share.weight),
+                RouteAction::Redirect(..) | RouteAction::Direct(..) => None,
+            };
+            let (peer, route) = (called.map_or(NO_ROUTE, |share| &share.service), &*route.name);
+            let group = self.groups.entry((false, peer.into(), route.into(), FAULT_DELAY)).or_default();
+            if group.failures.total == 0 || now.since(group.last) > RECENT {
+                let (peer, route, reason) = (peer.to_owned(), route.to_owned(), FAULT_DELAY.to_owned());
+                let first = unix(wall_time(now));
+                group.failures =
+                    Failures { peer, route, reason, first, served_before: first, ..Failures::default() };
+            }
+            group.failures.millis = fault.params.delay.unwrap_or_default().as_millis() as u64;
+            group.count(u32::try_from(new).unwrap_or(u32::MAX), now, now);
+        }
+    }
+
     /// Adds what has ended since the last check.
     pub(super) fn update(&mut self, journal: &Journal, trends: &Trends, now: Mono) {
         let period = std::mem::replace(&mut self.checked, now)..now;
@@ -85,14 +126,8 @@ impl FailureGroups {
                 ..Failures::default()
             };
         }
-        group.last = group.last.max(entry.ended);
-        match group.added.back_mut() {
-            Some((at, count)) if now.since(*at).as_secs() == 0 => *count += 1,
-            _ => group.added.push_back((now, 1)),
-        }
+        group.count(1, entry.ended, now);
         let failures = &mut group.failures;
-        failures.total = failures.total.saturating_add(1);
-        failures.last = unix(wall_time(group.last));
         failures.is_tcp = entry.transfer.is_some();
         failures.is_remote = hop == Hop::RemoteSidecar;
         failures.status = entry.status;

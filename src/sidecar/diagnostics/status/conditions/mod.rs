@@ -265,6 +265,7 @@ impl Conditions {
         let snapshot = cell.load();
         let now = clock::now();
         // Before the trends, which must still say when a request was served before the new failures.
+        history.failures.add_delays(&snapshot, now);
         history.failures.update(&state.journal, &history.trends, now);
         history.trends.update(&snapshot, now);
         history.addresses.update(state.journal.take_requests_by_address(), now);

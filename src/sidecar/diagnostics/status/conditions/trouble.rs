@@ -1,6 +1,6 @@
 //! Judges single endpoints by their latest attempts: whether one hangs, fails, or is much slower than the others.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use rustc_hash::FxHashMap;
 
@@ -33,6 +33,7 @@ impl Troubles {
             let readings: Vec<_> =
                 cluster.endpoints.iter().map(|one| (&one.live, one.live.waits().read())).collect();
             let pace = Pace::of(readings.iter().map(|(live, reading)| (reading, live.track_record().mean())));
+            let fastest = Pace::of_fastest_version(&cluster.endpoints);
             let memory = if readings.len() > 1 { AVOIDED_MEMORY } else { MEMORY };
             for (endpoint, (live, mut reading)) in cluster.endpoints.iter().zip(readings) {
                 if now.since(reading.given_up_at) > memory {
@@ -65,7 +66,14 @@ impl Troubles {
                     .then_some((Trouble::Unfinished { requests: overdue, seconds: silence.as_secs() }, now));
                 let confirmed = [found, stalled].into_iter().flatten().find(|one| one.0.is_confirmed());
                 let found = confirmed.or(unfinished).or(found).or(stalled);
-                if let Some((trouble, since)) = found.or_else(|| Some((worse(&reading, pace?, now)?, now))) {
+                let compared = || {
+                    let (_, fastest) =
+                        fastest.filter(|(version, _)| *version != endpoint.tags.version()).unzip();
+                    let beside_fastest =
+                        || worse(&reading, fastest?, now).filter(|trouble| trouble.is_confirmed());
+                    worse(&reading, pace?, now).or_else(beside_fastest)
+                };
+                if let Some((trouble, since)) = found.or_else(|| Some((compared()?, now))) {
                     self.found.insert(
                         live.id(),
                         (trouble, before.found.get(&live.id()).map_or(since, |found| found.1)),
@@ -92,6 +100,31 @@ struct Pace {
 }
 
 impl Pace {
+    /// The fastest of several versions, with its pace. A slow version sets the pace of its service if it has most of the instances.
+    fn of_fastest_version(endpoints: &[Arc<Endpoint>]) -> Option<(Option<&str>, Self)> {
+        /// A version with fewer attempts may only have had easy requests.
+        const MIN_ATTEMPTS: u64 = 10;
+        let first = endpoints.first()?.tags.version();
+        if endpoints.iter().all(|endpoint| endpoint.tags.version() == first) {
+            return None;
+        }
+        let mut versions = BTreeMap::<_, (u64, Vec<_>)>::new();
+        for Endpoint { tags, live, .. } in endpoints.iter().map(Arc::as_ref) {
+            let (attempts, readings) = versions.entry(tags.version()).or_default();
+            *attempts += live.finished();
+            readings.push((live.waits().read(), live.track_record().mean()));
+        }
+        let tried = versions.into_iter().filter(|(_, (attempts, _))| *attempts >= MIN_ATTEMPTS);
+        let paces = tried.filter_map(|(version, (_, readings))| {
+            Some((version, Self::of(readings.iter().map(|(reading, mean)| (reading, *mean)))?))
+        });
+        let paces: Vec<_> = paces.collect();
+        // One that gets no requests any more is no measure.
+        let latest = paces.iter().map(|(_, pace)| pace.responded_at).max()?;
+        let current = paces.into_iter().filter(|(_, pace)| latest.since(pace.responded_at) <= MEMORY);
+        current.min_by_key(|(_, pace)| pace.mean)
+    }
+
     fn of<'a>(endpoints: impl Iterator<Item = (&'a WaitReading, Option<Duration>)>) -> Option<Self> {
         let working: Vec<_> =
             endpoints.filter(|(one, _)| one.failures == 0 && one.responded_at.is_some()).collect();

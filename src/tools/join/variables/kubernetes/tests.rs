@@ -402,6 +402,16 @@ fn no_mesh_is_founded_by_a_later_server_or_beside_roots_or_another_server() {
 }
 
 #[test]
+fn a_pod_takes_its_version_from_the_first_label_that_it_has() {
+    let cluster = Cluster::running();
+    let [short, long] = [(VERSION_LABELS[0], "v2"), (VERSION_LABELS[1], "1.10")];
+    for (labels, version) in [(&[long, short][..], Some("v2")), (&[long], Some("1.10")), (&[], None)] {
+        cluster.pod("a", "shop/web/web-0", labels).unwrap().prepare().unwrap();
+        assert_eq!(cluster.config("a").directory.local.tags.version(), version);
+    }
+}
+
+#[test]
 fn a_wrong_variable_is_named() {
     let cluster = Cluster::empty();
     for (variable, value, named) in [

@@ -1,6 +1,7 @@
 // Joins traffic and causes to the calls between services, and chooses those that a map can show.
 
-/** @typedef {{ id: string, from: string, to: string, traffic?: Api.TrafficRow, effect?: string, causes: Api.Cause[] }} Call */
+/** @typedef {Api.TrafficRow & { rows?: Api.TrafficRow[] }} Sum `rows` are those that it adds up. */
+/** @typedef {{ id: string, from: string, to: string, traffic?: Sum, effect?: string, causes: Api.Cause[] }} Call */
 
 /** @param {{ from: string, to: string }} call */
 export function callId({ from, to }) {
@@ -23,6 +24,14 @@ export function isFailing(call) {
 }
 
 /**
+ * Whether it is too slow for somebody who waits for it.
+ * @param {Call} call
+ */
+export function isSlow(call) {
+  return (call.traffic?.p99_ms ?? 0) >= 1000;
+}
+
+/**
  * @param {Api.TrafficRow[]} rows
  * @param {"rate" | "requests" | "failed" | "denied" | "open" | "bytes_in_per_second" | "bytes_out_per_second"} field
  */
@@ -35,18 +44,32 @@ export function sum(rows, field) {
  * @param {Api.TrafficRow[]} rows
  */
 export function mergeRows(rows) {
-  return [...Map.groupBy(rows, callId).values()].map((group) => ({
-    ...(group.find((row) => !row.tcp) ?? group[0]),
-    rate: sum(group, "rate"),
-    requests: sum(group, "requests"),
-    failed: sum(group, "failed"),
-    denied: sum(group, "denied"),
-    open: sum(group, "open"),
-    bytes_in_per_second: sum(group, "bytes_in_per_second"),
-    bytes_out_per_second: sum(group, "bytes_out_per_second"),
-    reason: group.find((row) => row.reason)?.reason ?? null,
-    mtls: group.every((row) => row.mtls),
-  }));
+  return [...Map.groupBy(rows, callId).values()].map(joinRows);
+}
+
+/**
+ * Percentiles cannot be added, so the sum has the highest.
+ * @param {Api.TrafficRow[]} rows At least one.
+ * @returns {Sum}
+ */
+export function joinRows(rows) {
+  /** @param {"p50_ms" | "p99_ms"} field */
+  const highest = (field) => Math.max(...rows.map((row) => row[field] ?? 0)) || null;
+  return {
+    ...(rows.find((row) => !row.tcp) ?? rows[0]),
+    rows,
+    rate: sum(rows, "rate"),
+    requests: sum(rows, "requests"),
+    failed: sum(rows, "failed"),
+    denied: sum(rows, "denied"),
+    open: sum(rows, "open"),
+    p50_ms: highest("p50_ms"),
+    p99_ms: highest("p99_ms"),
+    bytes_in_per_second: sum(rows, "bytes_in_per_second"),
+    bytes_out_per_second: sum(rows, "bytes_out_per_second"),
+    reason: rows.find((row) => row.reason)?.reason ?? null,
+    mtls: rows.every((row) => row.mtls),
+  };
 }
 
 /**

@@ -9,7 +9,7 @@ import { layOut, neighboursAt } from "./layout.js";
 
 export const NODE = { width: 136, height: 52 };
 export const LABEL = { width: 74, height: 36 };
-const MARGIN = 6;
+const MARGIN = 10;
 const ARROW = 7;
 
 /**

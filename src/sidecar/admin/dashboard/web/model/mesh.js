@@ -51,7 +51,7 @@ async function loadTraffic({ data: last }) {
     const seen = last?.lastSeen.get(callId(row)) ?? 0;
     if (lastSeen.has(callId(row)) || now - seen > MEMORY_MS) continue;
     lastSeen.set(callId(row), seen);
-    items.push({ ...row, ...IDLE });
+    items.push({ ...row, ...IDLE, rows: [] });
   }
   const history = last?.history.filter(({ at }) => now - at < MEMORY_MS) ?? [];
   if (!isMeasuring(traffic)) {

@@ -65,7 +65,8 @@ function memberRows(mesh, members) {
       state,
       reason: silence?.reason,
       service: (own ?? silence ?? gossip)?.service ?? "",
-      version: (own ?? gossip)?.version ?? "",
+      version: own?.app_version ?? gossip?.tags?.version ?? "",
+      release: (own ?? gossip)?.version ?? "",
     };
   });
   return rows.sort((a, b) => memberRank(a) - memberRank(b));
@@ -92,6 +93,7 @@ function memberTable(mesh, members, standings) {
     row.service,
     row.state,
     row.version,
+    row.release,
     row.gossip?.address,
     row.gossip?.zone,
   ]);
@@ -109,7 +111,8 @@ function memberTable(mesh, members, standings) {
     { title: "State", kind: "state", cell: (row) => stateBadge(row.state), sort: memberRank },
     { title: "Service", cell: (row) => row.service && serviceLink(row.service), sort: (row) => row.service },
     { title: "Address", cell: ({ gossip }) => gossip && [gossip.address, aside(gossip.zone)] },
-    { title: "Version", cell: (row) => row.version, sort: (row) => row.version },
+    rows.some((row) => row.version) && { title: "Version", cell: (row) => row.version, sort: (row) => row.version },
+    { title: "Sidecar", cell: (row) => row.release, sort: (row) => row.release },
     { title: "Store", cell: ({ own }) => roleName(own?.store_role) },
     {
       title: "Certificate",

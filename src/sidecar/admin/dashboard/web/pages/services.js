@@ -39,7 +39,7 @@ function serviceTable(services, traffic, selected) {
   const waiting = new Map(traffic?.queues.map((queue) => [queue.service, queue.waiting]));
   const rows = filtered(services, ({ name, instances }) => [
     name,
-    ...instances.flatMap((one) => [one.name, one.address, one.state]),
+    ...instances.flatMap((one) => [one.name, one.address, one.state, one.version]),
   ]).map((service) => {
     const calls = incoming.get(service.name) ?? [];
     const p99 = Math.max(0, ...calls.map((call) => call.p99_ms ?? 0));

@@ -15,6 +15,7 @@ import { loaded, notice } from "./states.js";
 import { table } from "./table.js";
 import { operatorPrompt } from "./tokens.js";
 import { queueing, success, throughput, trafficColumns } from "./traffic.js";
+import { versionSection } from "./versions.js";
 
 /** @import { Polled } from "../core/poll.js" */
 /** @import { Call } from "../model/calls.js" */
@@ -43,6 +44,7 @@ export function callPanel(mesh, calls, call) {
         ...(throughput(traffic) ? { Open: number(traffic.open), Bytes: throughput(traffic) } : {}),
         "Mutual TLS": traffic.mtls ? "yes" : "no",
       }),
+    versionSection(mesh, to, [call]),
     section("By instance and route", instanceTable(call)),
     section("Latest failed and slow requests", latestFailures(call)),
     h(
@@ -72,6 +74,7 @@ function instanceTable({ from, to }) {
     h("strong", {}, row.instance || "(none chosen)"),
     aside(
       [
+        row.version && `version ${row.version}`,
         row.route && `route ${row.route}`,
         row.port && `port ${row.port}`,
         queueing(row),

@@ -29,7 +29,9 @@ function causeItem(cause) {
       href: isAboutStore(cause) ? link("members") : link("services", { service: cause.service }),
       title: cause.nodes.join(", "),
     },
-    names(cause.nodes) || cause.service,
+    cause.version
+      ? `version ${cause.version} of ${cause.service} (${cause.nodes.length > 1 ? `all ${cause.nodes.length} instances` : cause.nodes[0]})`
+      : names(cause.nodes) || cause.service,
   );
   return h(
     "article.cause",

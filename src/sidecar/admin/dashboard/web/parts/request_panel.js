@@ -75,6 +75,7 @@ function hopItem({ hop, depth, is_cause, is_inferred }, longest) {
     hop.route && `route ${hop.route}`,
     hop.rule && `rule ${hop.rule}`,
     hop.queue_ms > 0 && `${latency(hop.queue_ms)} in the queue`,
+    hop.fault_delay_ms > 0 && `${latency(hop.fault_delay_ms)} of injected delay`,
     hop.mtls && "mutual TLS",
     is_inferred && "linked by time only",
   ];
@@ -98,6 +99,7 @@ function hopItem({ hop, depth, is_cause, is_inferred }, longest) {
       "div.row",
       {},
       h("strong", {}, hop.node),
+      hop.version && badge(hop.version),
       h("span.muted", {}, hop.direction),
       statusBadge(hop),
       is_cause && badge("cause", "bad"),
@@ -106,10 +108,10 @@ function hopItem({ hop, depth, is_cause, is_inferred }, longest) {
     ),
     h("p.mono", {}, `${hop.method} ${hop.host}${subject(hop)}`),
     aside(details.filter(Boolean).join(" · ")),
-    hop.attempts.map(({ node, endpoint, result, duration_ms }, index) =>
+    hop.attempts.map(({ node, version, endpoint, result, duration_ms }, index) =>
       aside(
         hop.direction === "inbound" ? "application" : `attempt ${index + 1}`,
-        ` at ${node ?? endpoint}: ${reasonText(result)} after ${latency(duration_ms)}`,
+        ` at ${node ?? endpoint}${version ? ` (${version})` : ""}: ${reasonText(result)} after ${latency(duration_ms)}`,
       ),
     ),
     h("small", { class: is_cause && "toned" }, problems.filter(Boolean).join(" · ")),

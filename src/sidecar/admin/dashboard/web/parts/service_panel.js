@@ -9,6 +9,7 @@ import { commands } from "./commands.js";
 import { aside, prose, stateBadge, time } from "./labels.js";
 import { table } from "./table.js";
 import { callTable } from "./traffic.js";
+import { versionSection } from "./versions.js";
 
 /** @import { Call } from "../model/calls.js" */
 
@@ -24,12 +25,17 @@ export function servicePanel(mesh, calls, name) {
     name,
     ["service"],
     causeList(causesAt(mesh, name)),
+    versionSection(mesh, name, calls),
     section(
       "Instances",
       table("Instances", rows, { key: (row) => row.name, none: "No instance is known.", first: 10 }, [
         {
           title: "Instance",
-          cell: (row) => [h("strong", {}, row.name), aside(row.address !== row.name && row.address)],
+          cell: (row) => [
+            h("strong", {}, row.name),
+            row.version && ` ${row.version}`,
+            aside(row.address !== row.name && row.address),
+          ],
         },
         {
           title: "State",

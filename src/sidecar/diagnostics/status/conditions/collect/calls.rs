@@ -129,6 +129,7 @@ impl Collector<'_> {
             (has_problem || source != Source::Members).then(|| observations::Endpoint {
                 address: endpoint.label.to_string(),
                 node: if has_problem { self.node_at(endpoint).map(str::to_owned) } else { None },
+                version: endpoint.tags.version().map(str::to_owned),
                 is_standby: cluster.is_standby(endpoint)
                     || cluster.versions.as_ref().is_some_and(|versions| versions.keeps_out(endpoint)),
                 outage,
@@ -139,6 +140,7 @@ impl Collector<'_> {
             service: params.name.to_string(),
             source,
             endpoint_count: cluster.endpoints.len(),
+            versions: version_counts(cluster),
             may_be_off: !params.wait_for_instance.is_zero(),
             endpoints: endpoints.collect(),
             check_port: params.health_check.as_ref().and_then(|check| check.port),
@@ -183,7 +185,12 @@ impl Collector<'_> {
             let Some(facts) = member.facts.as_ref().filter(|facts| *facts.service == *service) else {
                 continue;
             };
-            if facts.endpoint.is_some() && !listed.contains(&&*facts.node) && !self.view.is_replaced(member) {
+            let is_selected = cluster.is_none_or(|cluster| facts.tags.contains_all(&cluster.params.subset));
+            if is_selected
+                && facts.endpoint.is_some()
+                && !listed.contains(&&*facts.node)
+                && !self.view.is_replaced(member)
+            {
                 let has_left = member.state == MemberState::Left;
                 let list = if has_left { &mut call.left_members } else { &mut call.unused_members };
                 list.push(facts.node.to_string());
@@ -316,6 +323,17 @@ impl Collector<'_> {
             .get_or_init(|| NodeNames::of(self.parts.membership.as_ref(), &self.snapshot))
             .at(&endpoint.label)
     }
+}
+
+fn version_counts(cluster: &Cluster) -> Vec<(String, usize)> {
+    /// More are a tag that differs for each instance, and would not fit an answer.
+    const MAX_VERSIONS: usize = 16;
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for endpoint in &cluster.endpoints {
+        *counts.entry(endpoint.tags.version().unwrap_or_default()).or_default() += 1;
+    }
+    let is_wanted = (2..=MAX_VERSIONS).contains(&counts.len());
+    counts.into_iter().filter(|_| is_wanted).map(|(version, count)| (version.to_owned(), count)).collect()
 }
 
 /// Counts connections like requests. One that was opened earlier may fail now.
