@@ -36,7 +36,7 @@ def traffic(answer: int) -> dict[str, Any]:
     items = [{"from": caller, "to": callee, "rate": fixed.paretovariate(1) * noise.uniform(0.9, 1.1), "requests": 100,
               "failed": 0, "denied": 0, "p50_ms": noise.uniform(1, 5), "p99_ms": noise.uniform(10, 50), "mtls": True}
              for caller, callee in pairs]
-    return {"window_seconds": 10, "items": items, "unanswered": []}
+    return {"window_seconds": 10, "items": items, "queues": [], "unanswered": []}
 
 
 def check_map(tab: Tab) -> None:

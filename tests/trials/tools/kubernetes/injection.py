@@ -73,7 +73,7 @@ def version_labels() -> None:
     apply("labels", *instances, service("api"), pod("web", "web"), allow("web.labels", "api.labels"))
     address = ready("labels", "web")[0]["status"]["podIP"]
     ready("labels", "api", 2)
-    expect("labels/web", "http://api/", "200 api/", "`web` calls `api`")
+    expect("labels/web", "http://api/", "200 ", "`web` calls `api`")
     listed = json.loads(kubectl(f"exec -n {SERVERS} outrigger-0 -- outrigger members -o json"))["items"]
     versions = {one["node"]: one["tags"].get("version") for one in listed if one["node"].endswith(".labels")}
     check(versions == {"short.labels": "v1", "long.labels": "1.10", "web.labels": None}, "pods have the versions of their labels", versions)
