@@ -77,6 +77,7 @@ listeners: # The ports on which the sidecar accepts traffic, and the limits for 
     # (outbound only) `tls`. For such clients, the sidecar sets X-Forwarded-For, -Proto and -Host for the application, and drops
     # the values that untrusted clients sent.     restart
     trusted_hops: 0
+    # clients: # Not allowed on this listener, because `intentions` says who may call
     # tls: # Not allowed on this listener, because callers use the mutual TLS of the mesh; see `mtls`
   outbound: # The listener for requests from the application to other services; see `routes`
     enabled: true # Whether the sidecar opens this listener.     restart
@@ -86,7 +87,7 @@ listeners: # The ports on which the sidecar accepts traffic, and the limits for 
     # With `listeners.transparent`, `true` forwards connections that match no route to their original destination. `false` replies
     # 404, or closes a connection that is not HTTP.     restart
     passthrough: true
-    # TLS for clients outside the mesh, on a sidecar at the edge. Clients need no certificate. Default: plaintext.     restart
+    # TLS for the clients of this listener. For visitors, use `listeners.http` instead. Default: plaintext.     restart
     tls:
       # The certificates. The server name (SNI) selects one, and the first one is the default. The sidecar checks the files for
       # changes every second
@@ -94,7 +95,31 @@ listeners: # The ports on which the sidecar accepts traffic, and the limits for 
         - { cert_file: /etc/ssl/shop.crt, key_file: /etc/ssl/shop.key } # example
       min_version: "1.2" # The oldest accepted version of TLS
     trusted_hops: 0 # See `listeners.inbound`. A number above 0 also works without `tls`.     restart
+    # With `any`, `check` and `status` warn if this listener seems to have visitors. `trusted` says that only your own programs can
+    # connect. Default: `any`; example.     restart
+    clients: trusted
     # detect: # Not allowed on this listener. Use `listeners.tcp` for services that are not HTTP
+  # Entry points: listeners for visitors, which serve only the routes that name them, and local HTTP ports for services. A reload
+  # opens, changes and closes them. Default: none
+  http:
+    - name: public # Required. The name by which `routes[].listeners` refers to the listener; example
+      address: "0.0.0.0:443" # Required. The address, as `ip:port`; example
+      # With `any`, the sidecar removes the deadlines, trace contexts and `x-outrigger-*` headers of clients. With `trusted`, it
+      # obeys them like those of the application
+      clients: any
+      proxy_protocol: none # See `listeners.inbound`
+      trusted_hops: 0 # The number of proxies in front of this listener whose `X-Forwarded-*` entries count
+      tls: # TLS for clients, who need no certificate. Default: plaintext
+        # The certificates. The server name (SNI) selects one, and the first one is the default. The sidecar checks the files for
+        # changes every second
+        certificates:
+          - { cert_file: /etc/ssl/shop.crt, key_file: /etc/ssl/shop.key } # example
+        min_version: "1.2" # The oldest accepted version of TLS
+    - name: api
+      address: 127.0.0.1:15080
+      # Makes the listener a local port for a program that cannot use a proxy: each request is routed like the application's call
+      # to this service, whatever its Host header says. Only on loopback, and without TLS. Default: none; example
+      service: api
   # Listeners for connections from the application to TCP services. In a mesh, such a service needs no entry under `services`.
   # Open connections continue when their listener is removed. Default: none
   tcp:
@@ -200,6 +225,8 @@ defaults:
 # `outrigger check --routes FILE` prints the order, and `check` warns if one route hides another
 routes:
   - name: api # The name of the route. Metrics use it as a label, so keep it stable. Default: `<service>-<position in the list>`
+    # The listeners that serve the route: `outbound`, and names from `listeners.http`. Default: `[outbound]`; example
+    listeners: [outbound, public]
     match: # The conditions of the route. A request must meet all that are present
       hosts: [api, api.mesh, "*.api.mesh"] # The host must be one of these. `*.` matches one or more labels; example
       # The path must start with these segments: /api matches /api/x, but not /apix. Use only one of `path`, `path_prefix` and
@@ -340,6 +367,7 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
         priority: 0
         # Default: none; example. The tags of the endpoint. `zones` uses the tag `zone`, and `routes[].subset` selects by any tag
         tags: { zone: eu-1, version: v1 }
+        check_port: 8009 # The port for the health checks of this endpoint. Default: `health_check.port`; example
       - { address: 10.0.0.2:8443, tags: { zone: eu-2, version: v2 } }
     # The service of the mesh whose instances this service has, and whose identity they prove. It gives the same instances a
     # second name with other settings, such as another health check. Default: the name of this service; example
@@ -351,6 +379,8 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
     # the endpoint speaks only that version. With `http2`, WebSockets use extended CONNECT if the endpoint supports it, and
     # otherwise HTTP/1.1. `tcp` forwards connections as a byte stream
     protocol: auto
+    # The Host header that endpoints get: that of the `request`, or with `endpoint` the name by which each is listed in `endpoints`
+    host_header: request
     load_balancer: # How the sidecar chooses an endpoint. Default: `defaults.load_balancer`
       # `peak_ewma` takes the endpoint with the least load, and avoids one that is much slower, has stopped answering, or has
       # just failed. `least_request` compares two random endpoints, and takes the one with fewer concurrent requests;
@@ -430,6 +460,10 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
       path: /healthz
       # The port that is asked on the machine of each endpoint. Default: the endpoint itself; example
       port: 8008
+      # The TLS of a check, if it differs from that of the service: `none`, `unverified` for any certificate, or the keys of
+      # `services.NAME.tls`. Without `server_name`, the certificate must be for the endpoint's host name or address. Only in a
+      # file. Default: the TLS of the service; example
+      tls: unverified
       host: api.internal # The Host header of a check. Default: the name of the service
       headers: { x-probe: outrigger } # Further headers of a check. Default: none
       expected_statuses: ["200-299"] # The statuses that count as healthy
@@ -485,7 +519,7 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
       # With `mesh`, the identity that the endpoints must have. It can be in another trust domain. Default: the identity of the
       # service that this section describes
       # identity: spiffe://other.mesh/service/payments
-      server_name: payments.example.com # SNI, and expected name in the certificate. Default: the only host name; example
+      server_name: payments.example.com # SNI, and expected name in the certificate. Default: the host name of each endpoint; example
       ca_file: /etc/ssl/payments-ca.pem # Trusted CAs, or the server's own certificate; PEM. Default: the trust store of the system
       cert_file: /etc/outrigger/client.pem # The client certificate in PEM, followed by its chain. Required for `mutual`; example
       # The key of the client certificate in PEM; other users must not be able to change the file. Required for `mutual`; example

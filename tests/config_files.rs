@@ -6,6 +6,8 @@ mod causes;
 mod defaults;
 #[path = "config/endpoints.rs"]
 mod endpoints;
+#[path = "config/entry_points.rs"]
+mod entry_points;
 #[path = "config/etcd.rs"]
 mod etcd;
 #[path = "config/examples.rs"]
@@ -117,7 +119,7 @@ fn the_example_of_a_shop_parses_without_warnings() {
 fn the_example_of_an_edge_parses_without_warnings() {
     let listeners = valid(include_str!("../examples/edge.yaml")).listeners;
     assert_eq!(listeners.inbound, None);
-    assert!(listeners.outbound.is_some_and(|listener| listener.tls.is_some()));
+    assert!(listeners.entry_point("https").is_some_and(|listener| listener.tls.is_some()));
 }
 
 #[test]
@@ -169,8 +171,11 @@ fn the_values_in_reference_yaml_are_the_defaults_of_the_code() {
     // The list itself is an example; the missing keys of its items have defaults.
     strip(&mut stripped, &["listeners", "tcp", "0"], &["proxy_protocol", "idle_timeout", "max_connections"]);
     let tcp = stripped["listeners"]["tcp"].clone();
+    strip(&mut stripped, &["listeners", "http", "0"], &["clients", "proxy_protocol", "trusted_hops"]);
+    strip(&mut stripped, &["listeners", "http", "0", "tls"], &["min_version"]);
+    let http = stripped["listeners"]["http"].clone();
     strip(&mut stripped, &["listeners", "outbound", "tls"], &["min_version"]);
-    let edge = stripped["listeners"]["outbound"]["tls"].clone();
+    let [edge, clients] = ["tls", "clients"].map(|key| stripped["listeners"]["outbound"][key].clone());
     strip(
         &mut stripped,
         &[],
@@ -178,6 +183,8 @@ fn the_values_in_reference_yaml_are_the_defaults_of_the_code() {
     );
     stripped["listeners"]["tcp"] = tcp;
     stripped["listeners"]["outbound"]["tls"] = edge;
+    stripped["listeners"]["outbound"]["clients"] = clients;
+    stripped["listeners"]["http"] = http;
     let optional = ["mode", "trust_domain", "min_version", "handshake_timeout", "max_handshakes"];
     strip(&mut stripped, &["mtls"], &optional);
     strip(&mut stripped, &["mtls", "ca"], &["mode"]);

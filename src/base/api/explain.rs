@@ -11,6 +11,9 @@ use crate::{Document, mesh::Unanswered, shared::RateLimitItem};
 pub struct ExplainRequest {
     /// The calling service, or one node. Default: this sidecar.
     pub from: Option<String>,
+    /// The listener of `listeners.http` at which the request arrives there. Default: the outbound listener.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listener: Option<String>,
     /// Such as `GET`.
     pub method: String,
     /// Such as `http://pay/charges`, or `tcp://db:5432` for a connection, which ignores method and headers.

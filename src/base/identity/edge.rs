@@ -130,6 +130,11 @@ impl EdgeTls {
         Ok(Self { params: params.clone(), certificates, digests, config: Arc::new(config) })
     }
 
+    /// What it was made from.
+    pub fn params(&self) -> &EdgeParams {
+        &self.params
+    }
+
     /// Reads the files again. If they have changed and are all valid, uses them and returns `true`. Blocks.
     ///
     /// # Errors

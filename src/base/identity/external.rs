@@ -5,6 +5,8 @@ mod unverified;
 mod verifier;
 
 use std::{
+    borrow::Cow,
+    net::{IpAddr, Ipv4Addr},
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
 };
@@ -182,7 +184,7 @@ pub fn client_config(
 }
 
 /// TLS client configurations for one service outside of the mesh.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct ExternalTls {
     /// The server name for SNI and certificate verification.
     pub name: ServerName<'static>,
@@ -200,6 +202,32 @@ impl ExternalTls {
         let name = params.server_name.as_deref().unwrap_or_default();
         let name = ServerName::try_from(name.to_owned())
             .map_err(|_| ExternalTlsError::InvalidServerName(name.to_owned()))?;
+        Self::named(name, params)
+    }
+
+    /// Like [`ExternalTls::new`], for servers that each have a name of their own; see [`ExternalTls::to_host`]. Without
+    /// one, no certificate is accepted.
+    ///
+    /// # Errors
+    /// As [`client_config`].
+    pub fn for_each_host(params: &ExternalTlsParams) -> Result<Self, ExternalTlsError> {
+        Self::named(no_name(), params)
+    }
+
+    /// Whether all its servers have the same name.
+    pub fn has_name(&self) -> bool {
+        self.name != no_name()
+    }
+
+    /// Returns the settings for the server `host`, which is a name or an IP address.
+    pub fn to_host(&self, host: Option<&str>) -> Cow<'_, Self> {
+        match host.filter(|_| !self.has_name()).and_then(|host| ServerName::try_from(host.to_owned()).ok()) {
+            Some(name) => Cow::Owned(Self { name, ..self.clone() }),
+            None => Cow::Borrowed(self),
+        }
+    }
+
+    fn named(name: ServerName<'static>, params: &ExternalTlsParams) -> Result<Self, ExternalTlsError> {
         // First: if the files change meanwhile, the next reading has another one.
         let fingerprint = fingerprint(params)?;
         // Connections that are forwarded as bytes offer no ALPN protocol, since they may carry any.
@@ -218,6 +246,11 @@ impl ExternalTls {
     pub fn config(&self, alpn: Alpn) -> Arc<ClientConfig> {
         Arc::clone(&self.configs[alpn as usize])
     }
+}
+
+/// Stands for a name that each server supplies: the unspecified address, which is no server's.
+fn no_name() -> ServerName<'static> {
+    IpAddr::V4(Ipv4Addr::UNSPECIFIED).into()
 }
 
 fn fingerprint(params: &ExternalTlsParams) -> Result<u64, FileError> {

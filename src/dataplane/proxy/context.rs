@@ -4,9 +4,11 @@ pub(super) mod authz_state;
 pub(super) mod caller_address;
 pub(super) mod caller_samples;
 pub(super) mod egress;
+pub(super) mod entry_point;
 pub(super) mod first_call;
 pub(super) mod intercepted;
 pub(super) mod last_pods;
+pub(super) mod listener_load;
 pub(super) mod log_throttle;
 pub(super) mod new_service;
 pub(super) mod pod_watch;
@@ -30,7 +32,9 @@ use http::Version;
 use self::{
     authz_state::{AuthzState, CallerState},
     caller_address::CallerAddress,
+    entry_point::EntryPoint,
     intercepted::{Intercepted, ServerFirstDestinations},
+    listener_load::ListenerLoad,
     pressure::Pressure,
     run_claims::RunClaims,
     security::{Caller, Edge, MeshTlsAcceptor},
@@ -167,6 +171,16 @@ impl Worker {
         &self.anonymous_labels[side as usize]
     }
 
+    /// Returns the counts for the limits of the listener on `side`, or of an `entry` point.
+    #[inline]
+    pub(crate) fn load<'a>(
+        &'a self,
+        side: Direction,
+        entry: Option<&'a EntryPoint>,
+    ) -> &'a Arc<ListenerLoad> {
+        entry.map_or_else(|| self.pressure.listener(side), |entry| &entry.load)
+    }
+
     pub(crate) fn listener_metrics(&self, side: Direction) -> &Arc<ListenerMetrics> {
         &self.listener_metrics[side as usize]
     }
@@ -186,6 +200,8 @@ impl Worker {
 pub(crate) struct Downstream {
     pub(crate) worker: Rc<Worker>,
     pub(crate) side: Direction,
+    /// Its listener, unless that is the inbound or the outbound one.
+    pub(crate) entry: Option<Arc<EntryPoint>>,
     pub(crate) peer: SocketAddr,
     /// Whether the PROXY header says that the client has used TLS.
     pub(crate) has_tls_before: bool,
@@ -258,7 +274,26 @@ impl Downstream {
 
     /// Whether the client has used TLS with this edge, or with the sender of its PROXY header.
     pub(crate) fn is_https(&self) -> bool {
-        self.has_tls_before || (self.side == Direction::Outbound && self.worker.edge.is_some())
+        self.has_tls_before
+            || match &self.entry {
+                Some(entry) => entry.edge.is_some(),
+                None => self.side == Direction::Outbound && self.worker.edge.is_some(),
+            }
+    }
+
+    /// Whether only the routes that name its listener are served to the client.
+    #[inline]
+    pub(crate) fn has_own_routes(&self) -> bool {
+        self.entry.as_ref().is_some_and(|entry| entry.params.has_own_routes())
+    }
+
+    /// The number of trusted proxies before the listener; `None` if the client needs no `X-Forwarded-*` fields.
+    #[inline]
+    pub(crate) fn trusted_hops(&self) -> Option<usize> {
+        match &self.entry {
+            Some(entry) => entry.params.trusted_hops(),
+            None => self.limits.trusted_hops(self.side),
+        }
     }
 
     /// Returns the verified identity of the client.

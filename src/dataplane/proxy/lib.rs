@@ -15,7 +15,10 @@ pub use context::{
         ClaimMessage, Decision, IdempotentRequest, Outcome, Refusal, RunClaim, RunClaims, StoredResponse,
     },
 };
-pub use listener::data_plane::{DataPlane, NewTcpListeners, PlaneParams, StartError, TcpListeners};
+pub use listener::{
+    data_plane::{DataPlane, PlaneParams, StartError},
+    named::{ListenError, NewTcpListeners, TcpListeners},
+};
 pub use message::{framing, http1::transcript, http2::field_block, path};
 pub use outrigger_snapshot::{
     StartupGate,

@@ -26,6 +26,19 @@ const MAX_PROBE_RACES: usize = 4;
 const MAX_TRIED: usize = 200;
 
 impl Cluster {
+    /// The host of requests to `endpoint`, if the service sends its name. It has a port unless that is the scheme's.
+    #[inline]
+    pub fn host_of(&self, endpoint: &Endpoint) -> Option<Box<str>> {
+        let host = endpoint.host.as_deref().filter(|_| self.params.sends_endpoint_host)?;
+        let usual = if matches!(self.tls, UpstreamTls::External(_)) { 443 } else { 80 };
+        Some(match endpoint.address {
+            EndpointAddress::Tcp(address) if address.port() != usual => {
+                format!("{host}:{}", address.port()).into()
+            }
+            EndpointAddress::Tcp(_) | EndpointAddress::Unix(_) => host.into(),
+        })
+    }
+
     /// The local application at `address` in place of its own. Both count into the same live state.
     #[must_use]
     pub fn at(&self, address: SocketAddr) -> Self {

@@ -409,6 +409,10 @@ pub struct Endpoint {
     pub label: Arc<str>,
     /// As in [`EndpointParams`](super::EndpointParams).
     pub node: Option<Arc<str>>,
+    /// As there.
+    pub host: Option<Arc<str>>,
+    /// As there.
+    pub check_port: Option<u16>,
     /// 1 to 1000.
     pub weight: u32,
     /// 0 is used first.

@@ -51,8 +51,8 @@ pub use missing_services::{LastCall, MissingServices};
 pub use names::{MESH_DOMAIN, NamedService, ServiceNames, VirtualAddresses};
 pub use neighbours::{AnnouncedPorts, Neighbours, Redirection};
 pub use params::{
-    ClusterParams, EndpointParams, EndpointSource, FailureProtection, HealthCheckKind, HealthCheckParams,
-    Limits, NamedEndpoint, Protocol, StatusRange, SubsetFallback, UpstreamTlsParams,
+    CheckTls, ClusterParams, EndpointParams, EndpointSource, FailureProtection, HealthCheckKind,
+    HealthCheckParams, Limits, NamedEndpoint, Protocol, StatusRange, SubsetFallback, UpstreamTlsParams,
 };
 pub use passthrough::{Passthrough, PassthroughParams, PassthroughSide};
 pub use route::{Destination, Fault, Forward, Mirror, Route, RouteAction, Traffic};

@@ -1,5 +1,6 @@
 //! Parameters of the HTTP listeners.
 
+mod entry_point;
 pub mod message;
 mod tcp;
 
@@ -10,15 +11,20 @@ use outrigger_identity::edge::EdgeParams;
 use outrigger_policy::limit::RateLimitParams;
 use outrigger_types::{DNS_PORT, Direction, virtual_network};
 
-pub use self::tcp::{ServerNameRoute, TcpListenerParams};
+pub use self::{
+    entry_point::EntryPointParams,
+    tcp::{ServerNameRoute, TcpListenerParams},
+};
 
-/// Parameters of both listeners.
+/// Parameters of all listeners.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListenersParams {
     /// Listener for requests from the network to the local application; `None` disables it.
     pub inbound: Option<ListenerParams>,
     /// Listener for requests from the local application to services; `None` disables it.
     pub outbound: Option<ListenerParams>,
+    /// Further HTTP listeners: for visitors, and local ports of services.
+    pub http: Vec<EntryPointParams>,
     /// Listeners from the local application to TCP services, one for each.
     pub tcp: Vec<TcpListenerParams>,
     /// Idle timeout of inbound and redirected connections that are forwarded as bytes.
@@ -134,6 +140,8 @@ pub struct ListenerParams {
     pub tls: Option<EdgeParams>,
     /// Number of trusted proxies before this one, whose `X-Forwarded-For` entries count.
     pub trusted_hops: u32,
+    /// Whether the file says that all its clients are programs of the operator. Only for the outbound listener.
+    pub has_trusted_clients: bool,
 }
 
 impl ListenersParams {
@@ -154,7 +162,23 @@ impl ListenersParams {
     /// Whether a listener is configured with this port.
     pub fn is_own_port(&self, port: u16) -> bool {
         let http = self.inbound.iter().chain(&self.outbound).map(|listener| listener.address);
+        let http = http.chain(self.http.iter().map(|listener| listener.address));
         http.chain(self.tcp.iter().map(|listener| listener.address)).any(|own| own.port() == port)
+    }
+
+    /// Returns the entry point `name`.
+    pub fn entry_point(&self, name: &str) -> Option<&EntryPointParams> {
+        self.http.iter().find(|listener| *listener.name == *name)
+    }
+
+    /// Returns the outbound listener if it seems to have visitors, who then get the routes and the trust of the application.
+    /// With capture, an address of the network is for the containers of the machine.
+    pub fn outbound_with_visitors(&self) -> Option<&ListenerParams> {
+        self.outbound.as_ref().filter(|listener| {
+            let is_on_network = !listener.address.ip().to_canonical().is_loopback() && !self.transparent;
+            !listener.has_trusted_clients
+                && (is_on_network || self.trusted_hops(Direction::Outbound).is_some())
+        })
     }
 
     /// Whether `destination` has an address of the kind that the DNS server gives to services.

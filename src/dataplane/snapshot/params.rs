@@ -33,6 +33,8 @@ pub struct ClusterParams {
     pub tls: UpstreamTlsParams,
     /// PROXY protocol header sent at the start of TCP connections; `None` sends none.
     pub send_proxy: Option<ProxyVersion>,
+    /// Whether an endpoint that is listed by its name gets that name as the host of requests.
+    pub sends_endpoint_host: bool,
     /// Load balancing policy.
     pub balance: BalanceParams,
     /// Timeout and retries of its requests, unless their route sets them.
@@ -173,6 +175,8 @@ pub struct NamedEndpoint {
     pub priority: u8,
     /// Its tags.
     pub tags: Tags,
+    /// As in [`EndpointParams`].
+    pub check_port: Option<u16>,
 }
 
 /// One endpoint, as configured or discovered.
@@ -191,12 +195,25 @@ pub struct EndpointParams {
     /// Name of its member, or its host name with the port, which identifies it for hashing and affinity; `None` if the
     /// address does.
     pub node: Option<Arc<str>>,
+    /// The host name by which the file lists it, without a final dot.
+    pub host: Option<Arc<str>>,
+    /// Replaces [`HealthCheckParams::port`] for it.
+    pub check_port: Option<u16>,
 }
 
 impl EndpointParams {
     /// Creates an endpoint with default weight and priority, and without tags.
     pub fn new(address: EndpointAddress) -> Self {
-        Self { address, alternate: None, weight: 1, priority: 0, tags: Tags::default(), node: None }
+        Self {
+            address,
+            alternate: None,
+            weight: 1,
+            priority: 0,
+            tags: Tags::default(),
+            node: None,
+            host: None,
+            check_port: None,
+        }
     }
 }
 
@@ -240,6 +257,8 @@ pub struct HealthCheckParams {
     pub kind: HealthCheckKind,
     /// The port that is asked on the machine of the endpoint; `None` asks the endpoint itself.
     pub port: Option<u16>,
+    /// The TLS of a check; `None` uses that of the service.
+    pub tls: Option<CheckTls>,
     /// Time between checks of one endpoint, with a jitter of ±10 %.
     pub interval: Duration,
     /// Timeout of one check, including the connection.
@@ -248,6 +267,17 @@ pub struct HealthCheckParams {
     pub healthy_threshold: u32,
     /// Consecutive failures that make a healthy endpoint unhealthy.
     pub unhealthy_threshold: u32,
+}
+
+/// TLS of a health check that differs from that of its service. Such a check connects directly, never through a sidecar.
+#[derive(Clone, Debug, PartialEq)]
+pub enum CheckTls {
+    /// Plaintext.
+    Disabled,
+    /// TLS with any certificate.
+    Unverified,
+    /// Without a `server_name`, the certificate must be for the host name of the endpoint, or else for its address.
+    Verified(Box<ExternalTlsParams>),
 }
 
 /// Probe of a health check.

@@ -131,6 +131,8 @@ impl Passthrough {
             label: address.to_string().into(),
             address,
             node: None,
+            host: None,
+            check_port: None,
             alternate: None,
             serves_external_clients: false,
             on_behalf_of: Some(Box::new(on_behalf_of)),

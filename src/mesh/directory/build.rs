@@ -264,6 +264,8 @@ impl Builder<'_> {
                     session: SessionId::of(endpoint.node.as_ref().unwrap_or(&label)),
                     label,
                     node: endpoint.node,
+                    host: endpoint.host,
+                    check_port: endpoint.check_port,
                     address: endpoint.address,
                     weight: endpoint.weight,
                     priority: endpoint.priority,

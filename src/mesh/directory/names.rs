@@ -238,6 +238,11 @@ impl Names {
         params.routes.extend(self.called.values().map(|called| Arc::clone(&called.route)));
         add_new_versions(&mut needed, &params);
         params.clusters.retain(|cluster| needed.remove(&cluster.name));
+        for cluster in &mut params.clusters {
+            if self.called.contains_key(&cluster.name) && params.presumed_tcp.contains(&cluster.name) {
+                Arc::make_mut(cluster).protocol = Protocol::Auto;
+            }
+        }
         // A policy that only sets a timeout must not end the affinity that Kubernetes asks for.
         let default_balance = params.by_name.as_ref().map(|by_name| &by_name.service.balance);
         for cluster in params.clusters.iter_mut().filter(|cluster| Some(&cluster.balance) == default_balance)
@@ -267,16 +272,18 @@ impl Names {
         // A service that a canary has replaced may have no members left.
         known.extend(params.canaries.iter().map(|canary| (&canary.service, None)));
         known.extend(self.called.keys().zip((params.routes.len()..).map(Some)));
-        for cluster in params.clusters.iter().filter(|cluster| cluster.protocol == Protocol::Tcp) {
+        let is_presumed_wrongly = |cluster: &ClusterParams| {
+            params.presumed_tcp.contains(&cluster.name) && self.announced.get(&cluster.name) == Some(&false)
+        };
+        let configured = || params.clusters.iter().filter(|cluster| !is_presumed_wrongly(cluster));
+        for cluster in configured().filter(|cluster| cluster.protocol == Protocol::Tcp) {
             known.remove(&cluster.name);
         }
         let mut is_tcp: BTreeMap<_, _> =
             self.announced.iter().map(|(name, is_tcp)| (name, *is_tcp)).collect_map();
         // Settings such as a timeout do not say that a service of the mesh uses HTTP.
-        let declared = params
-            .clusters
-            .iter()
-            .filter(|one| one.protocol != Protocol::Auto || one.source != EndpointSource::Mesh);
+        let declared =
+            configured().filter(|one| one.protocol != Protocol::Auto || one.source != EndpointSource::Mesh);
         is_tcp.extend(declared.map(|cluster| (&cluster.name, cluster.protocol == Protocol::Tcp)));
         is_tcp.retain(|_, is_tcp| *is_tcp);
         let tcp_services =

@@ -37,6 +37,8 @@ pub struct DirectoryParams {
     pub routes: Vec<Arc<RouteParams>>,
     /// The subsets that TCP listeners select, each with its service.
     pub tcp_subsets: Vec<(Arc<str>, Tags)>,
+    /// The services that have `protocol: tcp` only because TCP listeners lead to them. For calls by name, their members decide.
+    pub presumed_tcp: Vec<Arc<str>>,
     /// Services that routes may refer to. Services that are the same in memory are not rebuilt.
     pub clusters: Vec<Arc<ClusterParams>>,
     /// Which of `routes` and `clusters` the file has.
@@ -196,6 +198,7 @@ impl LocalServiceParams {
             protocol: self.protocol,
             tls: UpstreamTlsParams::Disabled,
             send_proxy: None,
+            sends_endpoint_host: false,
             balance: BalanceParams::RoundRobin,
             connect_timeout: self.connect_timeout,
             idle_timeout: self.idle_timeout,

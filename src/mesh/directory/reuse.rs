@@ -75,7 +75,8 @@ pub(super) fn is_unchanged(cluster: &Cluster, found: Option<&[EndpointParams]>, 
         let is_same = |(known, current): (&Arc<outrigger_snapshot::Endpoint>, &EndpointParams)| {
             (&known.address, known.weight, known.priority, &known.tags, &known.node)
                 == (&current.address, current.weight, current.priority, &current.tags, &current.node)
-                && known.alternate == current.alternate
+                && (&known.alternate, &known.host, known.check_port)
+                    == (&current.alternate, &current.host, current.check_port)
         };
         cluster.endpoints.len() == found.len() && cluster.endpoints.iter().zip(found).all(is_same)
     });

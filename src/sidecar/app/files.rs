@@ -25,6 +25,11 @@ pub fn problems(bundle: &Config) -> Vec<String> {
     if let Some(tls) = bundle.listeners.outbound.as_ref().and_then(|listener| listener.tls.as_ref()) {
         problems.check("listeners.outbound.tls", EdgeTls::new(tls));
     }
+    for listener in &bundle.listeners.http {
+        if let Some(tls) = &listener.tls {
+            problems.check(&format!("listeners.http.{}.tls", listener.name), EdgeTls::new(tls));
+        }
+    }
     for keys in
         bundle.directory.jwt.iter().flat_map(|jwt| &jwt.issuers).filter_map(|one| jwt::read_keys(&one.source))
     {
@@ -88,8 +93,8 @@ fn check_identity(identity: &IdentityParams, problems: &mut Problems) {
 /// Checks the TLS settings for servers outside of the mesh.
 fn check_client_tls(bundle: &Config, problems: &mut Problems) {
     for (key, params) in certificates::outside::clients(bundle) {
-        // The other clients take the server name from their URL.
-        if key.starts_with("services.") {
+        // The other clients take the server name from their URL, or from the endpoint that they check.
+        if key.starts_with("services.") && !key.ends_with(".health_check.tls") {
             problems.check(&key, ExternalTls::new(&params));
         } else {
             problems.check(&key, external::client_config(&params, &[]));

@@ -10,14 +10,13 @@ use outrigger_config::{
 };
 use outrigger_diagnostics::span_export::SpanTarget;
 use outrigger_directory::Publisher;
-use outrigger_net::BindError;
 use outrigger_process::reload::{Current, ReloadError, ReloadRequest, ReloadRequests, Reloaded, invalid};
 use outrigger_process::{
     changes::{Change, with_newest},
     records::{SharedRecords, SharedView},
     state::{LastReload, ProcessState},
 };
-use outrigger_proxy::{NewTcpListeners, TcpListeners};
+use outrigger_proxy::{ListenError, NewTcpListeners, TcpListeners};
 use outrigger_rt::{DrainWatch, Phase, clock, run_blocking};
 use outrigger_snapshot::listeners::ListenersParams;
 use outrigger_store_core::key::Revision;
@@ -118,15 +117,16 @@ impl Reloader {
 
     async fn reload(&mut self, trigger: ReloadTrigger, dry_run: bool) -> Result<Reloaded, ReloadError> {
         let detected_at = clock::now();
-        let cannot_listen = |error: BindError| ReloadError::Listen(error_chain(&error));
+        let cannot_listen = |error: ListenError| ReloadError::Listen(error_chain(&error));
         if dry_run {
             let prepared = self.prepare().await?;
-            self.tcp.check(&prepared.effective.listeners.tcp).map_err(cannot_listen)?;
+            run_blocking(|| self.tcp.check(&prepared.effective.listeners)).map_err(cannot_listen)?;
             return Ok(prepared.report);
         }
         let applying = async {
             let prepared = self.prepare().await?;
-            let tcp = self.tcp.prepare(&prepared.effective.listeners.tcp).map_err(cannot_listen)?;
+            let tcp =
+                run_blocking(|| self.tcp.prepare(&prepared.effective.listeners)).map_err(cannot_listen)?;
             self.commit(prepared, tcp, trigger, detected_at).await
         };
         let outcome = applying.await;
@@ -161,7 +161,7 @@ impl Reloader {
         let effective = file.clone().with_restart_keys_of(&running);
         if let Some(name) = effective.listener_at_application() {
             return Err(ReloadError::Listen(format!(
-                "`{name}` has the address of the application, and `listeners.inbound` stays open until a restart"
+                "the listener `{name}` has the address of the application, and `listeners.inbound` stays open until a restart"
             )));
         }
         let pending = Diff::between(&effective, &file).restart_required;
@@ -244,6 +244,7 @@ impl Reloader {
             running.changes = with_newest(changes, &running.changes);
             running.unreadable = None;
             running.tcp = self.tcp.addresses();
+            running.http = self.tcp.entry_points().collect();
             running.shared = Arc::new(shared);
         });
         // Freeing a large configuration takes time as well.

@@ -207,7 +207,7 @@ async fn start(
         let sources = FactSources { inbound: plane.inbound, metrics, store, state, cell, identity, trust };
         mesh::start(membership, sources, process)
     });
-    state.update(|running| running.tcp = tcp.addresses());
+    state.update(|running| (running.tcp, running.http) = (tcp.addresses(), tcp.entry_points().collect()));
     let reloader = Reloader {
         state: Arc::clone(&state),
         publisher,

@@ -20,9 +20,9 @@ use outrigger_identity::{
     jwt::KeySource,
     sha256,
 };
-use outrigger_process::state::{CertificateFiles, Process, ProcessState};
+use outrigger_process::state::{CertificateFiles, Process, ProcessState, Running};
 use outrigger_rt::Phase;
-use outrigger_snapshot::UpstreamTlsParams;
+use outrigger_snapshot::{CheckTls, UpstreamTlsParams};
 use outrigger_store::Backend;
 use outrigger_telemetry::metrics::CertificateMetrics;
 use outrigger_types::error_chain;
@@ -46,7 +46,22 @@ pub fn clients(config: &Config) -> Vec<(String, ExternalTlsParams)> {
     let mut found = Vec::new();
     for service in &config.directory.clusters {
         if let UpstreamTlsParams::External(params) = &service.tls {
-            found.push((format!("services.{}.tls", service.name), params.clone()));
+            // If each endpoint has its own name, the first stands for all.
+            let server_name = params
+                .server_name
+                .clone()
+                .or_else(|| Some(Arc::clone(&service.source.names().first()?.host)));
+            found.push((
+                format!("services.{}.tls", service.name),
+                ExternalTlsParams { server_name, ..params.clone() },
+            ));
+        }
+    }
+    let of_services =
+        config.directory.clusters.iter().map(|one| (format!("services.{}", one.name), &one.health_check));
+    for (owner, check) in of_services.chain([("service".to_owned(), &config.directory.local.health_check)]) {
+        if let Some(CheckTls::Verified(params)) = check.as_ref().and_then(|check| check.tls.as_ref()) {
+            found.push((format!("{owner}.health_check.tls"), (**params).clone()));
         }
     }
     for issuer in config.directory.jwt.iter().flat_map(|jwt| &jwt.issuers) {
@@ -88,7 +103,8 @@ struct FileSet {
 }
 
 enum User {
-    Edge(Arc<EdgeTls>),
+    /// Listeners, at least one.
+    Edge(Vec<Arc<EdgeTls>>),
     /// Services get their TLS from the directory. The others read the files for each new connection.
     Client(ExternalTlsParams),
 }
@@ -117,20 +133,25 @@ impl Follower {
 
     /// Makes the sets those of the running configuration.
     fn reconcile(&mut self) {
-        let config = self.state.running().bundle;
-        let listener = config.listeners.outbound.as_ref().and_then(|listener| listener.tls.as_ref());
-        let edge = listener.zip(self.edge.clone()).map(|(params, edge)| {
-            let paths = params.certificates.iter().flat_map(|files| [files.cert.clone(), files.key.clone()]);
-            (paths.collect::<Vec<_>>(), "listeners.outbound.tls".to_owned(), User::Edge(edge))
-        });
+        let Running { bundle: config, http, .. } = self.state.running();
+        let outbound = self.edge.clone().map(|edge| ("listeners.outbound.tls".to_owned(), edge));
+        let others =
+            http.into_iter().filter_map(|(name, _, tls)| Some((format!("listeners.http.{name}.tls"), tls?)));
+        let mut edges: BTreeMap<Vec<PathBuf>, (String, Vec<_>)> = BTreeMap::new();
+        for (key, edge) in outbound.into_iter().chain(others) {
+            let paths =
+                edge.params().certificates.iter().flat_map(|files| [files.cert.clone(), files.key.clone()]);
+            edges.entry(paths.collect()).or_insert((key, Vec::new())).1.push(edge);
+        }
+        let edge = edges.into_iter().map(|(paths, (key, edges))| (paths, key, User::Edge(edges)));
         let clients = clients(&config).into_iter().map(|(key, params)| {
             let paths = params.files().into_iter().map(Path::to_owned).collect();
             (paths, key, User::Client(params))
         });
         let mut before = std::mem::take(&mut self.sets);
-        for (paths, key, user) in edge.into_iter().chain(clients).filter(|(paths, ..)| !paths.is_empty()) {
+        for (paths, key, user) in edge.chain(clients).filter(|(paths, ..)| !paths.is_empty()) {
             self.sets.entry(paths).or_insert_with_key(|paths| match before.remove(paths) {
-                Some(known) => FileSet { report: CertificateFiles { key, ..known.report }, ..known },
+                Some(known) => FileSet { user, report: CertificateFiles { key, ..known.report }, ..known },
                 None => {
                     let report = CertificateFiles { key, validities: Vec::new(), problem: None };
                     FileSet { user, readings: Settled::new(), in_use: None, report }
@@ -186,9 +207,11 @@ impl FileSet {
             return false;
         }
         let loaded = match &self.user {
-            User::Edge(edge) => {
-                edge.reload_if_changed().map(|_| edge.validities()).map_err(|error| error_chain(&error))
-            }
+            // They have the same certificates.
+            User::Edge(edges) => edges
+                .iter()
+                .try_fold(Vec::new(), |_, edge| edge.reload_if_changed().map(|_| edge.validities()))
+                .map_err(|error| error_chain(&error)),
             User::Client(params) => params.validities().map_err(|error| error_chain(&error)),
         };
         let key = &self.report.key;

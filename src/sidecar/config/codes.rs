@@ -127,6 +127,9 @@ codes! {
     NOT_TCP = "OR230", "A service with `protocol: tcp` receives a byte stream, so requests cannot be routed \
         to it. A listener under `listeners.tcp` forwards a byte stream, so it cannot use an HTTP service, \
         which has its own retries, limits and timeouts. Correct the name, or the `protocol` of the service.";
+    UNKNOWN_LISTENER = "OR231", "`listeners` of a route names the listeners that serve it: `outbound`, or those under \
+        `listeners.http`. One with `service` takes no routes of its own: it is a local port, whose requests are routed \
+        like the application's calls to that service. Correct the name, or add the listener.";
     UNKNOWN_ROLE = "OR240", "A rule of `intentions` refers to a role that is not defined under \
         `intentions.roles`. Without its permissions, the rule can neither allow nor deny anything. Define \
         the role, or correct the name.";
@@ -171,6 +174,10 @@ codes! {
         characters. They look alike, but YAML treats them as letters: `“secret”` is two letters longer than \
         `secret`. Use the ordinary character, or put the whole value between `\"` if the character is \
         intended. A space at the end of a file with a password is part of the password, too.";
+    VISITORS = "OR309", "The outbound listener is for the application: it serves all routes, including every shared \
+        one, and obeys headers such as `x-request-timeout-ms`. This one has an address of the network, `tls`, \
+        `proxy_protocol` or `trusted_hops`, so others seem to use it. Give them a listener under `listeners.http`, which \
+        serves only the routes that name it. If all clients are your own programs, write `clients: trusted`.";
     SHADOWED = "OR310", "No request can reach this route: another one has precedence and matches all of its \
         requests. The path counts before other conditions: a route with `path_prefix: /` wins over every route \
         without a path, so give both the same kind of path. Among equals the earlier route wins, so put the \

@@ -196,6 +196,7 @@ pub(super) const LOCAL_HEALTH_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) const HEALTH_CHECK: HealthCheckParams = HealthCheckParams {
     kind: HealthCheckKind::Tcp,
     port: None,
+    tls: None,
     interval: HEALTH_INTERVAL,
     timeout: Duration::from_secs(1),
     healthy_threshold: 2,
@@ -205,6 +206,7 @@ pub(super) const HEALTH_CHECK: HealthCheckParams = HealthCheckParams {
 pub(super) const STRICT_HEALTH_CHECK: HealthCheckParams = HealthCheckParams {
     kind: HealthCheckKind::Tcp,
     port: None,
+    tls: None,
     interval: Duration::from_secs(1),
     timeout: Duration::from_millis(900),
     healthy_threshold: 1,

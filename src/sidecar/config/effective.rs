@@ -96,6 +96,7 @@ pub(super) fn document(bundle: &Config) -> Value {
         by_name,
         passthrough: _,
         tcp_subsets: _,
+        presumed_tcp: _,
         // Canaries are not a key of the file.
         canaries: _,
         versions: _,

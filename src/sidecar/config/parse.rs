@@ -14,7 +14,7 @@ use super::{
     role::Role,
     sections::{
         admin, dns, ext_authz, intentions, jwt, kubernetes,
-        listeners::{self, BindAddress},
+        listeners::{self, BindAddress, entry_points},
         mesh, mtls, process, routes,
         services::{self, Discovery},
         store, telemetry, traffic,
@@ -26,7 +26,8 @@ use super::{
     yaml,
 };
 use outrigger_directory::{DirectoryParams, InFile, LocalServiceParams};
-use outrigger_snapshot::{Protocol, listeners::ListenersParams};
+use outrigger_identity::jwt::JwtParams;
+use outrigger_snapshot::{ExtAuthzParams, Protocol, listeners::ListenersParams};
 use outrigger_types::{EncodingError, EndpointAddress, decode_text};
 
 /// Like [`parse`], for raw bytes, and with the variable `OUTRIGGER_SETTINGS` merged over them.
@@ -127,6 +128,9 @@ pub(super) fn read(
     {
         lint::unannounced_tags(bundle, tags, &mut report);
     }
+    if let (Some(bundle), false) = (&bundle, report.failed()) {
+        entry_points::check_file(&root, bundle, &mut report);
+    }
     let failed = report.failed();
     if let (Some(bundle), false) = (&bundle, failed) {
         no_effect::warn(&root, bundle, &mut report);
@@ -202,13 +206,7 @@ pub(super) fn bundle(
     // This also applies if the section has errors, to avoid follow-up errors.
     let discovery = fields.get("mesh").map_or(Discovery::None, |_| Discovery::Mesh);
     let mut services = services::read(&fields, &inherited, discovery, report);
-    let section = intentions::INTENTIONS.section;
-    let intentions = fields.get("intentions").and_then(|node| Fields::open(node, section, report));
-    let jwt = intentions.as_ref().and_then(|fields| fields.optional("jwt", report, jwt::read));
-    let ext_authz =
-        intentions.as_ref().and_then(|fields| fields.optional("ext_authz", report, ext_authz::read));
-    // Without issuers, tokens are not verified.
-    let jwt = jwt.filter(|jwt| !jwt.issuers.is_empty());
+    let (intentions, jwt, ext_authz) = request_checks(&fields, report);
     let routes = routes::read(&fields, &inherited, report);
     let rules = intentions::read(&fields, role, intentions.as_ref(), &mtls, jwt.as_ref(), report);
     let telemetry = telemetry::read(&fields, environment, report);
@@ -217,6 +215,7 @@ pub(super) fn bundle(
     let shutdown = fields.value("shutdown", &process::SHUTDOWN, defaults::SHUTDOWN, report);
 
     traffic::check(&fields, report);
+    let presumed_tcp = listeners::presumed_tcp(&forwards, routes.service_refs(), &services);
     if discovery == Discovery::Mesh {
         routes.check_spelling(&services.names, report);
         let authz_refs = ext_authz.iter().map(|(params, span)| ext_authz::service_ref(params, *span));
@@ -250,6 +249,7 @@ pub(super) fn bundle(
             in_file: InFile { routes: routes.params.len(), services: services.valid.len() },
             routes: into_arcs(routes.params),
             tcp_subsets: listeners::tcp_subsets(&listeners),
+            presumed_tcp,
             clusters: into_arcs(services.valid.into_iter().map(|service| service.params)),
             by_name,
             passthrough: listeners::passthrough(&listeners),
@@ -267,6 +267,20 @@ pub(super) fn bundle(
         shutdown,
         masked,
     })
+}
+
+/// Opens `intentions`, and reads its `jwt` and its `ext_authz`.
+fn request_checks<'n>(
+    root: &Fields<'n>,
+    report: &mut Report,
+) -> (Option<Fields<'n>>, Option<JwtParams>, Option<(ExtAuthzParams, Span)>) {
+    let section = intentions::INTENTIONS.section;
+    let intentions = root.get("intentions").and_then(|node| Fields::open(node, section, report));
+    let jwt = intentions.as_ref().and_then(|fields| fields.optional("jwt", report, jwt::read));
+    let ext_authz =
+        intentions.as_ref().and_then(|fields| fields.optional("ext_authz", report, ext_authz::read));
+    // Without issuers, tokens are not verified.
+    (intentions, jwt.filter(|jwt| !jwt.issuers.is_empty()), ext_authz)
 }
 
 /// Puts each item into an `Arc`. Not by `collect`, which would keep the much larger buffer of the items.
@@ -298,7 +312,7 @@ fn uses_address(local: &LocalServiceParams, listeners: &ListenersParams) -> bool
 }
 
 impl Config {
-    /// Returns the name of a TCP listener that would get the calls for the application. No valid file has one, but
+    /// Returns the name of a listener that would get the calls for the application. No valid file has one, but
     /// [`Config::with_restart_keys_of`] may keep an inbound listener that the file disables.
     pub fn listener_at_application(&self) -> Option<&str> {
         let local = &self.directory.local;
@@ -306,15 +320,19 @@ impl Config {
         if !uses_address(local, &self.listeners) {
             return None;
         }
-        let listener = self.listeners.tcp.iter().find(|listener| reaches(address, listener.address))?;
-        Some(&listener.name)
+        let tcp = self.listeners.tcp.iter().map(|listener| (&*listener.name, listener.address));
+        let http = self.listeners.http.iter().map(|listener| (&*listener.name, listener.address));
+        tcp.chain(http).find(|(_, listener)| reaches(address, *listener)).map(|(name, _)| name)
     }
 }
 
 fn check_endpoints(service: &services::Service, bound: &[BindAddress], report: &mut Report) {
-    // The outbound listener would route its own requests to itself again.
-    let outbound: Vec<BindAddress> =
-        bound.iter().filter(|bound| bound.name == "listeners.outbound").copied().collect();
+    // These would route their own requests to themselves again.
+    let outbound: Vec<BindAddress> = bound
+        .iter()
+        .filter(|bound| matches!(bound.name, "listeners.outbound" | "listeners.http"))
+        .copied()
+        .collect();
     for (endpoint, span) in service.params.source.addresses().iter().zip(&service.endpoints) {
         check_loop(&endpoint.address, *span, &outbound, report);
     }

@@ -45,8 +45,8 @@ pub enum ReloadError {
     /// `mesh` was added or removed. Services that are discovered in the mesh would have no endpoints until the restart.
     #[error("adding or removing `mesh` requires a restart")]
     MeshToggled,
-    /// A new listener of a TCP service cannot be opened.
-    #[error("`listeners.tcp`: {0}")]
+    /// A new listener cannot be opened.
+    #[error("{0}")]
     Listen(String),
     /// The process is shutting down.
     #[error("the sidecar is shutting down")]

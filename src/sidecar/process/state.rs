@@ -14,7 +14,7 @@ use super::{changes::Change, records::SharedView, tenants::Tenants};
 use outrigger_api::sidecar::ScrapeTarget;
 use outrigger_config::Config;
 use outrigger_identity::operators::Operators;
-use outrigger_identity::{Validity, ca::Deadline};
+use outrigger_identity::{Validity, ca::Deadline, edge::EdgeTls};
 use outrigger_journal::Journal;
 use outrigger_rt::{Drain, DrainWatch, Phase, Spawner, Tasks, clock};
 use outrigger_snapshot::{Clients, StartupGate, recent_requests::RecentRequests};
@@ -117,6 +117,8 @@ pub struct Running {
     pub outbound: Option<SocketAddr>,
     /// Bound addresses of the TCP listeners, by name.
     pub tcp: Vec<(Arc<str>, SocketAddr)>,
+    /// The same for the entry points, each with its TLS.
+    pub http: Vec<(Arc<str>, SocketAddr, Option<Arc<EdgeTls>>)>,
     /// `None` before the first reload.
     pub last_reload: Option<LastReload>,
     /// When the file became unreadable, and why; `None` if it can be read.
@@ -244,6 +246,7 @@ impl ProcessState {
             inbound: None,
             outbound: None,
             tcp: Vec::new(),
+            http: Vec::new(),
             last_reload: None,
             unreadable: None,
             pending_restart: Vec::new(),

@@ -35,6 +35,9 @@ pub(super) struct ExplainArgs {
     /// Calling service, or one node. Default: the sidecar that is asked
     #[arg(long, value_name = "NAME")]
     from: Option<String>,
+    /// Listener of `listeners.http` at which the request arrives. Default: the outbound listener
+    #[arg(long, value_name = "NAME")]
+    listener: Option<String>,
     /// Header of the request; can be repeated
     #[arg(short = 'H', long = "header", value_name = "NAME: VALUE")]
     headers: Vec<String>,
@@ -48,7 +51,9 @@ pub(super) fn explain(args: &ExplainArgs) -> Result<(), Failure> {
     let (method, url) = match &args.words[..] {
         [method, url] => (method.to_ascii_uppercase(), url.clone()),
         [url] if url.contains("://") => ("GET".to_owned(), url.clone()),
-        [id] if args.from.is_none() && args.headers.is_empty() => return explain_id(&args.query, id),
+        [id] if args.from.is_none() && args.listener.is_none() && args.headers.is_empty() => {
+            return explain_id(&args.query, id);
+        }
         _ => return Err(usage("a request like `GET http://pay/charges`, or only an ID")),
     };
     // Not by clap, whose error would repeat the value.
@@ -58,6 +63,7 @@ pub(super) fn explain(args: &ExplainArgs) -> Result<(), Failure> {
     });
     let request = ExplainRequest {
         from: args.from.clone(),
+        listener: args.listener.clone(),
         method,
         url,
         headers: headers.collect::<Result<_, Failure>>()?,

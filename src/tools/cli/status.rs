@@ -104,7 +104,8 @@ fn has_problems(status: &RunningStatus) -> bool {
 
 /// Answers the three most important questions. An older sidecar has no answers.
 fn answers(RunningStatus { answers, listeners, .. }: &RunningStatus) -> String {
-    let is_plain_proxy = listeners.inbound.is_none() && listeners.outbound.is_some();
+    let is_plain_proxy =
+        listeners.inbound.is_none() && (listeners.outbound.is_some() || !listeners.http.is_empty());
     let questions = [
         ("can the application be called?", if is_plain_proxy { "" } else { &*answers.inbound }),
         ("can it call its services?", &*answers.outbound),
@@ -285,9 +286,11 @@ fn format_running(status: &RunningStatus) -> String {
         ("started", cell(&status.started_at)),
         ("inbound", optional_cell(listeners.inbound.as_deref())),
         ("outbound", optional_cell(listeners.outbound.as_deref())),
-        ("routes", status.routes.to_string()),
-        ("endpoints", format_counts(&endpoints)),
     ];
+    lines.extend(
+        listeners.http.iter().map(|(name, address)| ("listener", cell(&format!("{address} ({name})")))),
+    );
+    lines.extend([("routes", status.routes.to_string()), ("endpoints", format_counts(&endpoints))]);
     if let Some(members) = &status.members {
         let counts = [(members.alive, "alive"), (members.suspect, "suspect"), (members.dead, "dead")];
         lines.push(("members", format_counts(&counts)));

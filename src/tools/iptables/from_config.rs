@@ -274,6 +274,10 @@ fn apply_config(
     let others = control_addresses(bundle).chain(tcp).map(|address| address.port());
     let own_ports = inbound.into_iter().chain(desired.outbound).chain(others).filter(|port| *port != 0);
     desired.own_ports = desired.own_ports.with(own_ports.map(|port| port..=port));
+    // Not among `own_ports`: calls of the application to port 443 of other hosts must still be redirected.
+    let entry_points = listeners.http.iter().map(|listener| listener.address);
+    let public = entry_points.filter(|address| !address.ip().is_loopback() && address.port() != 0);
+    desired.skip_inbound = desired.skip_inbound.with(public.map(|address| address.port()..=address.port()));
     if let Some(EndpointAddress::Tcp(address)) = &bundle.directory.local.address {
         desired.app_port = Some(address.port());
         desired.application = non_loopback(*address);

@@ -65,6 +65,16 @@ pub(crate) async fn connect_as(
     trusted: &CertificateDer<'static>,
     protocols: &[&[u8]],
 ) -> std::io::Result<TlsStream<TcpStream>> {
+    connect_to(sidecar.outbound(), name, trusted, protocols).await
+}
+
+/// The same, to the listener at `address`.
+pub(crate) async fn connect_to(
+    address: std::net::SocketAddr,
+    name: &'static str,
+    trusted: &CertificateDer<'static>,
+    protocols: &[&[u8]],
+) -> std::io::Result<TlsStream<TcpStream>> {
     let mut roots = RootCertStore::empty();
     roots.add(trusted.clone()).expect("a root");
     let mut config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
@@ -73,7 +83,7 @@ pub(crate) async fn connect_as(
         .with_root_certificates(roots)
         .with_no_client_auth();
     config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
-    let stream = within("connect", TcpStream::connect(sidecar.outbound())).await?;
+    let stream = within("connect", TcpStream::connect(address)).await?;
     let name = ServerName::try_from(name).expect("a name");
     within("the handshake", TlsConnector::from(Arc::new(config)).connect(name, stream)).await
 }

@@ -3,6 +3,7 @@
 mod access_log;
 mod ambiguous_paths;
 mod authz_consistency;
+mod backends;
 mod batches;
 mod breaker;
 mod clients;
@@ -13,6 +14,7 @@ mod deadlines;
 mod default_settings;
 pub(crate) mod edge_tls;
 mod endpoint_protocol;
+pub(crate) mod entry_points;
 mod executions;
 mod ext_authz;
 mod field_blocks;

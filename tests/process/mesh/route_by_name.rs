@@ -4,6 +4,7 @@
 use serde_json::{Value, json};
 
 use crate::{
+    dataplane::entry_points,
     mesh::store::node,
     mesh::store_quotas::condition,
     sidecar::state::outrigger,
@@ -271,4 +272,40 @@ async fn a_member_is_not_called_before_its_first_health_check_has_passed() {
         assert_eq!(caller.text("shop", "/").await, "shop");
     }
     assert!(warming.requests().iter().all(|request| request.target() == "/healthz"));
+}
+
+#[tokio::test]
+async fn each_listener_of_a_member_serves_only_what_is_meant_for_it() {
+    let http = json!([
+        { "name": "public", "address": "127.0.0.1:0" },
+        { "name": "local", "address": "127.0.0.1:0", "service": "shop" },
+    ]);
+    let tcp = json!([{ "name": "mistaken", "address": "127.0.0.1:0", "service": "shop" }]);
+    let caller = Caller::start(json!({ "listeners": { "http": http, "tcp": tcp } })).await;
+    let (_shop, _cart) = (caller.add("shop").await, caller.add("cart").await);
+    let public = entry_points::address(&caller.web, "public").await;
+    let local = entry_points::address(&caller.web, "local").await;
+    // The TCP listener takes nothing away from the calls by name.
+    caller.until("shop", "shop").await;
+    assert_eq!(get(local, "cart", "/").await.text(), "shop");
+
+    let moved = json!({ "match": { "hosts": ["shop"], "path": "/moved" }, "service": "cart" });
+    let published =
+        json!({ "listeners": ["public"], "match": { "path_prefix": "/public" }, "service": "cart" });
+    let inside = json!({ "match": { "hosts": ["cart"] }, "service": "cart" });
+    caller.apply(&json!({ "routes": { "inside": inside, "moved": moved, "published": published } }));
+    eventually("the route is published", async || {
+        (get(public, "shop", "/public").await.text() == "cart").then_some(())
+    })
+    .await;
+    assert_eq!(get(local, "127.0.0.1", "/moved").await.text(), "cart");
+    assert_eq!(caller.text("shop", "/public").await, "shop");
+    for host in ["shop", "shop.mesh", "cart", "cart.mesh"] {
+        assert_eq!(get(public, host, "/moved").await.status, 404, "{host}");
+        for listener in [public, local] {
+            let tunnel = format!("CONNECT {host}:80 HTTP/1.1\r\nhost: {host}:80\r\n\r\n");
+            assert_eq!(crate::support::send(listener, tunnel).await.status, 405, "{host}");
+        }
+    }
+    assert!(caller.run(&["routes", "ls", "-o", "json"]).contains("listener public"));
 }

@@ -112,6 +112,9 @@ pub struct ListenerAddresses {
     pub inbound: Option<String>,
     /// For requests of the application.
     pub outbound: Option<String>,
+    /// Those of `listeners.http`, by name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub http: BTreeMap<String, String>,
     /// For TCP services, by name.
     pub tcp: BTreeMap<String, String>,
     /// The admin API, as configured.

@@ -1,6 +1,10 @@
-//! TLS without a check of the server, for probes of the local application: the kubelet makes none either.
+//! TLS without a check of the server, for probes of the local application: the kubelet makes none either. Also for health
+//! checks that ask for it.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+};
 
 use rustls::{
     ClientConfig, DigitallySignedStruct, Error, SignatureScheme,
@@ -27,6 +31,20 @@ impl ExternalTls {
         config.alpn_protocols = [Alpn::Http2, Alpn::Http1].map(|alpn| alpn.as_bytes().to_vec()).into();
         let config = Arc::new(config);
         Ok(Self { name: own.into(), configs: std::array::from_fn(|_| Arc::clone(&config)), fingerprint: 0 })
+    }
+
+    /// Accepts any server, and is otherwise like [`ExternalTls::for_each_host`]. Only for health checks.
+    ///
+    /// # Errors
+    /// [`ExternalTlsError::Versions`].
+    pub fn unverified_check() -> Result<Self, ExternalTlsError> {
+        let any = Self::unverified(Ipv4Addr::UNSPECIFIED.into())?;
+        let offering = |alpn: &[Alpn]| {
+            let mut config = ClientConfig::clone(&any.configs[0]);
+            config.alpn_protocols = alpn.iter().map(|alpn| alpn.as_bytes().to_vec()).collect();
+            Arc::new(config)
+        };
+        Ok(Self { configs: [offering(&[Alpn::Http1]), offering(&[Alpn::Http2]), offering(&[])], ..any })
     }
 }
 

@@ -25,7 +25,8 @@ pub(super) fn covers(wide: &RouteMatch, narrow: &RouteMatch) -> bool {
     let covers_query = wide.query.iter().all(|wanted| {
         narrow.query.iter().any(|given| given.name == wanted.name && implies(&given.value, &wanted.value))
     });
-    covers_methods && covers_headers && covers_query && covers_path(&wide.path, narrow)
+    let covers_listeners = narrow.listener_names().all(|listener| wide.is_on(listener));
+    covers_listeners && covers_methods && covers_headers && covers_query && covers_path(&wide.path, narrow)
 }
 
 /// Returns a text with which all paths of `path` start; it may be empty.

@@ -88,6 +88,8 @@ impl RouteParams {
 /// Conditions of a route. All must match; an empty list matches every request.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RouteMatch {
+    /// The listeners that serve the route. Unlike the other lists, an empty one means only [`OUTBOUND_LISTENER`].
+    pub listeners: Vec<Arc<str>>,
     /// One of these hosts.
     pub hosts: Vec<HostPattern>,
     /// Path without the query.
@@ -100,6 +102,22 @@ pub struct RouteMatch {
     pub query: Vec<QueryMatch>,
     /// Among routes whose host and path are equally specific, the highest wins, whatever their other conditions are.
     pub precedence: u16,
+}
+
+/// The name of the application's listener in [`RouteMatch::listeners`].
+pub const OUTBOUND_LISTENER: &str = "outbound";
+
+impl RouteMatch {
+    /// The names of the listeners that serve the route; at least one.
+    pub fn listener_names(&self) -> impl Iterator<Item = &str> {
+        let default = self.listeners.is_empty().then_some(OUTBOUND_LISTENER);
+        self.listeners.iter().map(|name| &**name).chain(default)
+    }
+
+    /// Whether `listener` serves the route.
+    pub fn is_on(&self, listener: &str) -> bool {
+        self.listener_names().any(|name| name == listener)
+    }
 }
 
 /// Pattern for the host in `Host` or `:authority`, without its port and without regard to case.

@@ -121,6 +121,9 @@ fn describe_path(path: &PathPattern) -> String {
 
 fn describe_conditions(matcher: &RouteMatch) -> String {
     let mut all = Vec::new();
+    if !matcher.listeners.is_empty() {
+        all.push(format!("listener {}", matcher.listeners.join("|")));
+    }
     if !matcher.methods.is_empty() {
         let methods: Vec<&str> = matcher.methods.iter().map(http::Method::as_str).collect();
         all.push(format!("method {}", methods.join("|")));

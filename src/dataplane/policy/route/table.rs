@@ -2,13 +2,13 @@
 //! shortlists, so a lookup costs about the same with ten routes and with ten thousand.
 //! The order of precedence is that of `precedence`.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use http::Method;
 use rustc_hash::FxHashMap;
 
 use super::{
-    Action, HostPattern, MatchCriteria, PathPattern, RouteParams, conditions,
+    Action, HostPattern, MatchCriteria, OUTBOUND_LISTENER, PathPattern, RouteParams, conditions,
     host::normalise_host,
     key_lengths::key_lengths,
     precedence,
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::request::RequestView;
 
-/// The compiled routes.
+/// The compiled routes of one listener. That of the outbound listener also holds the tables of the others.
 ///
 /// A lookup returns the matching route with the highest precedence. Precedence compares, in this order:
 ///
@@ -36,7 +36,8 @@ use crate::request::RequestView;
 /// lists `OPTIONS` takes it first.
 #[derive(Debug, Default)]
 pub struct RouteTable {
-    pub(super) routes: Vec<Arc<RouteParams>>,
+    /// Those of all listeners, so that an index means the same in each table.
+    pub(super) routes: Arc<[Arc<RouteParams>]>,
     pub(super) order: Vec<precedence::RankedRoute>,
     exact: FxHashMap<Box<str>, HostRoutes>,
     suffix: FxHashMap<Box<str>, HostRoutes>,
@@ -45,6 +46,8 @@ pub struct RouteTable {
     any: HostRoutes,
     criteria: MatchCriteria,
     has_cors: bool,
+    /// By the name of their listener.
+    published: Vec<(Box<str>, RouteTable)>,
 }
 
 /// Routes of one host pattern. The lists have route indices in order of precedence.
@@ -72,18 +75,34 @@ struct ByPath {
 }
 
 impl RouteTable {
-    /// Compiles `routes`. They were validated when they were parsed, so nothing can fail here.
+    /// Compiles `routes` for the outbound listener. They were validated when they were parsed, so nothing can fail here.
     pub fn compile(routes: &[Arc<RouteParams>]) -> Self {
+        let (routes, order) = (Arc::<[_]>::from(routes), precedence::order(routes));
+        let named = routes.iter().flat_map(|route| route.matcher.listener_names());
+        let others: BTreeSet<&str> = named.filter(|name| *name != OUTBOUND_LISTENER).collect();
+        let published =
+            others.into_iter().map(|name| (name.into(), Self::of(name, &routes, &order))).collect();
+        let outbound = Self::of(OUTBOUND_LISTENER, &routes, &order);
+        Self { order, published, ..outbound }
+    }
+
+    /// Returns the table of the routes that name `listener`, which is not the outbound one; `None` if no route does.
+    pub fn published_on(&self, listener: &str) -> Option<&Self> {
+        self.published.iter().find(|(name, _)| **name == *listener).map(|(_, table)| table)
+    }
+
+    /// Indexes those of `routes` that are on `listener`. No lookup finds another.
+    fn of(listener: &str, routes: &Arc<[Arc<RouteParams>]>, order: &[precedence::RankedRoute]) -> Self {
+        let own = || routes.iter().filter(|route| route.matcher.is_on(listener));
         let mut table = Self {
-            order: precedence::order(routes),
-            criteria: MatchCriteria::of(routes.iter().map(|route| &route.matcher)),
-            routes: routes.to_vec(),
-            has_cors: routes.iter().any(|route| route.traffic.cors.is_some()),
+            criteria: MatchCriteria::of(own().map(|route| &route.matcher)),
+            routes: Arc::clone(routes),
+            has_cors: own().any(|route| route.traffic.cors.is_some()),
             ..Self::default()
         };
         // Inserting in order of precedence keeps every list in that order.
-        for entry in &table.order {
-            let matcher = &table.routes[entry.route].matcher;
+        for entry in order.iter().filter(|entry| routes[entry.route].matcher.is_on(listener)) {
+            let matcher = &routes[entry.route].matcher;
             let host_routes: &mut HostRoutes = match entry.host.map(|host| &matcher.hosts[host]) {
                 Some(HostPattern::Exact(host)) => {
                     table.exact.entry(normalise_host(host).into_owned().into_boxed_str()).or_default()
@@ -245,7 +264,7 @@ impl RouteTable {
             .or_else(|| prefixed.chain([&routes.any]).find_map(first_of))
     }
 
-    /// Returns the routes in the order in which they are matched.
+    /// Returns the routes of all listeners in the order in which they are matched.
     pub fn precedence(&self) -> Vec<precedence::PrecedenceRow> {
         precedence::rows(&self.order, &self.routes)
     }

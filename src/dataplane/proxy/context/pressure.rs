@@ -3,19 +3,19 @@
 use std::{
     rc::Rc,
     sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
+        Arc,
+        atomic::{AtomicU8, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
-use super::sweeper::TICK;
-use crate::message::framing::ConnState;
-use outrigger_policy::{
-    limit::{FullAt, LimitResult},
-    overload::{Action, Actions},
+use super::{
+    listener_load::{ListenerLoad, ListenerPermit},
+    sweeper::TICK,
 };
-use outrigger_snapshot::{ConcurrencySlot, Slot, listeners::ListenersParams};
+use crate::message::framing::ConnState;
+use outrigger_policy::overload::{Action, Actions};
+use outrigger_snapshot::{ConcurrencySlot, Slot};
 use outrigger_telemetry::metrics::OverloadMetrics;
 use outrigger_types::{Direction, Mono, Priority};
 
@@ -26,23 +26,13 @@ pub struct Pressure {
     actions: AtomicU8,
     /// Nanoseconds of [`Mono`]; zero until the worker's first tick.
     ticks: Vec<AtomicU64>,
-    /// By worker and side: since when its longest idle connection is idle, in nanoseconds; the maximum without one.
-    idle_since: Vec<[AtomicU64; 2]>,
+    /// By worker and group of clients: since when its longest idle connection is idle, in nanoseconds; the maximum without one.
+    idle_since: Vec<[AtomicU64; 3]>,
     /// Number of connections that have found their listener full.
     overflows: AtomicU64,
-    listeners: [ListenerLoad; 2],
+    listeners: [Arc<ListenerLoad>; 2],
     metrics: OverloadMetrics,
 }
-
-/// Counts per listener, over all workers.
-#[derive(Debug, Default)]
-struct ListenerLoad {
-    requests: AtomicU32,
-    rate: Mutex<Option<FullAt>>,
-}
-
-/// A request in flight on a listener; dropping it ends the count.
-pub(crate) struct ListenerPermit(Arc<Pressure>, Direction);
 
 /// What a request holds from its admission to its end.
 #[derive(Default)]
@@ -54,17 +44,11 @@ pub(crate) struct Admitted {
     pub(crate) _listener: Option<ListenerPermit>,
 }
 
-impl Drop for ListenerPermit {
-    fn drop(&mut self) {
-        self.0.listener(self.1).requests.fetch_sub(1, Relaxed);
-    }
-}
-
 impl Pressure {
     /// Creates the state for this many workers, without active actions.
     pub fn new(workers: usize, metrics: OverloadMetrics) -> Arc<Self> {
         let ticks = (0..workers).map(|_| AtomicU64::new(0)).collect();
-        let idle_since = (0..workers).map(|_| [u64::MAX; 2].map(AtomicU64::new)).collect();
+        let idle_since = (0..workers).map(|_| [u64::MAX; 3].map(AtomicU64::new)).collect();
         Arc::new(Self {
             actions: AtomicU8::new(0),
             ticks,
@@ -96,16 +80,16 @@ impl Pressure {
         self.overflows.fetch_add(1, Relaxed);
     }
 
-    /// Records since when the longest idle connection of `worker` on `side` is idle.
-    pub(crate) fn set_idle_since(&self, worker: usize, side: Direction, since: Option<Mono>) {
-        if let Some(sides) = self.idle_since.get(worker) {
-            sides[side as usize].store(since.map_or(u64::MAX, Mono::as_nanos), Relaxed);
+    /// Records since when the longest idle connection of `worker` in the group with this index is idle.
+    pub(crate) fn set_idle_since(&self, worker: usize, group: usize, since: Option<Mono>) {
+        if let Some(groups) = self.idle_since.get(worker) {
+            groups[group].store(since.map_or(u64::MAX, Mono::as_nanos), Relaxed);
         }
     }
 
-    /// Returns the worker with the longest idle connection on `side`, if there is one.
-    pub(crate) fn longest_idle_worker(&self, side: Direction) -> Option<usize> {
-        let since = self.idle_since.iter().map(|sides| sides[side as usize].load(Relaxed));
+    /// Returns the worker with the longest idle connection in the group with this index, if there is one.
+    pub(crate) fn longest_idle_worker(&self, group: usize) -> Option<usize> {
+        let since = self.idle_since.iter().map(|groups| groups[group].load(Relaxed));
         since.zip(0..).min().filter(|(since, _)| *since < u64::MAX).map(|(_, worker)| worker)
     }
 
@@ -122,18 +106,12 @@ impl Pressure {
         self.actions().contains(Action::StopAccepting)
     }
 
-    /// Whether a new connection is within its listener's rate limit.
-    pub(crate) fn allows_connection(&self, side: Direction, limits: &ListenersParams, now: Mono) -> bool {
-        let Some(rate) = &limits.connection_rate else { return true };
-        let mut state = self.listener(side).rate.lock().unwrap_or_else(PoisonError::into_inner);
-        matches!(rate.check(&mut state, now), LimitResult::Allowed { .. })
-    }
-
     fn actions(&self) -> Actions {
         Actions::from_bits(self.actions.load(Relaxed))
     }
 
-    fn listener(&self, side: Direction) -> &ListenerLoad {
+    /// Returns the counts of the inbound or the outbound listener.
+    pub(crate) fn listener(&self, side: Direction) -> &Arc<ListenerLoad> {
         &self.listeners[side as usize]
     }
 
@@ -154,20 +132,5 @@ impl Pressure {
         };
         self.metrics.record_shed(action as usize);
         Err("overload")
-    }
-
-    /// Counts a request on its listener. Returns the reason if the limit is reached.
-    pub(crate) fn try_acquire(
-        self: &Arc<Self>,
-        side: Direction,
-        max: u32,
-    ) -> Result<Option<ListenerPermit>, &'static str> {
-        if max == 0 {
-            return Ok(None);
-        }
-        // Counted first, then checked: if two requests compete for the last slot, only one may get it.
-        let before = self.listener(side).requests.fetch_add(1, Relaxed);
-        let permit = ListenerPermit(Arc::clone(self), side);
-        if before < max { Ok(Some(permit)) } else { Err("max_requests") }
     }
 }

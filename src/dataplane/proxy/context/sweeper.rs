@@ -9,7 +9,7 @@ use std::{
     cell::{Cell, RefCell},
     net::IpAddr,
     rc::{Rc, Weak},
-    sync::atomic::Ordering::Relaxed,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, SystemTime},
 };
 
@@ -17,6 +17,7 @@ use tokio::{sync::Notify, task::JoinSet};
 
 use super::{
     Worker,
+    entry_point::{ClientGroup, EntryPoint},
     security::{Caller, MeshTlsAcceptor, PresentedCertificate},
 };
 use crate::message::{
@@ -151,7 +152,8 @@ pub(crate) struct Sweeper {
 struct Watched {
     state: Weak<ConnState>,
     limits: TimeLimits,
-    side: Direction,
+    group: ClientGroup,
+    entry: Option<Arc<EntryPoint>>,
     permission: Option<ConnectionPermission>,
     round: u32,
 }
@@ -161,7 +163,8 @@ impl Watched {
     /// to another instance only when it connects again.
     fn may_stay(&self, round: u32, is_leaving: bool) -> bool {
         let is_plaintext = self.permission.as_ref().is_some_and(|permission| permission.caller.is_none());
-        self.round == round && !(is_leaving && is_plaintext)
+        let is_replaced = self.entry.as_ref().is_some_and(|entry| entry.is_replaced.load(Relaxed));
+        self.round == round && !(is_leaving && is_plaintext) && !is_replaced
     }
 }
 
@@ -175,11 +178,12 @@ impl Sweeper {
         &self,
         state: &Rc<ConnState>,
         limits: &ListenersParams,
-        side: Direction,
+        (side, entry): (Direction, Option<Arc<EntryPoint>>),
         permission: Option<ConnectionPermission>,
         round: u32,
     ) {
-        let watched = Watched { state: Rc::downgrade(state), limits: limits.into(), side, permission, round };
+        let (state, group) = (Rc::downgrade(state), ClientGroup::of(side, entry.as_deref()));
+        let watched = Watched { state, limits: limits.into(), group, entry, permission, round };
         self.connections.borrow_mut().push(watched);
     }
 
@@ -188,9 +192,10 @@ impl Sweeper {
         self.opaque.borrow_mut().push((Rc::downgrade(abort), permission));
     }
 
-    /// Closes every connection on `side` gracefully.
+    /// Closes every connection that closes with `side` gracefully.
     pub(crate) fn drain(&self, side: Direction) {
-        for watched in self.connections.borrow().iter().filter(|watched| watched.side == side) {
+        for watched in self.connections.borrow().iter().filter(|watched| watched.group.closes_with() == side)
+        {
             if let Some(state) = watched.state.upgrade() {
                 state.request_graceful();
             }
@@ -242,23 +247,27 @@ impl Sweeper {
             if let Some(expired) = state.sweep(now, &watched.limits) {
                 tracing::debug!(limit = expired.as_str(), "client connection timed out");
             }
-            let longest = &mut idle_since[watched.side as usize];
+            let longest = &mut idle_since[watched.group as usize];
             *longest = state.idle_since().into_iter().chain(*longest).min();
             true
         });
         worker.clients.report_older_streams(self.older_streams.replace(older_streams), older_streams);
-        for side in Direction::ALL {
-            worker.pressure.set_idle_since(worker.index, side, idle_since[side as usize]);
+        for (group, since) in idle_since.into_iter().enumerate() {
+            worker.pressure.set_idle_since(worker.index, group, since);
         }
     }
 
     /// Tells the shutdown what the connections are used for that should close.
     fn report_remaining(&self, worker: &Worker) {
         let mut remaining = Remaining::default();
-        for watched in self.connections.borrow().iter().filter(|watched| worker.is_draining(watched.side)) {
-            match (watched.side, watched.state.upgrade().map(|state| state.work())) {
+        for watched in
+            self.connections.borrow().iter().filter(|watched| worker.is_draining(watched.group.closes_with()))
+        {
+            match (watched.group, watched.state.upgrade().map(|state| state.work())) {
                 // The streams of an edge listener go to other services, so the application would not close them.
-                (Direction::Outbound, Some(_)) | (_, Some(Work::Requests)) => remaining.with_requests += 1,
+                (ClientGroup::Application | ClientGroup::Visitors, Some(_)) | (_, Some(Work::Requests)) => {
+                    remaining.with_requests += 1
+                }
                 (_, Some(Work::Streams)) => remaining.with_streams += 1,
                 (_, Some(Work::Calls) | None) => {}
             }

@@ -27,6 +27,7 @@ use crate::{
         Carriage, Downstream, Origin, Worker,
         authz_state::CallerState,
         caller_address::CallerAddress,
+        entry_point::{ClientGroup, EntryPoint},
         intercepted::{Intercepted, ServerFirstDestinations},
         last_pods::LastPods,
         resolved::ResolvedHosts,
@@ -75,7 +76,7 @@ pub(crate) async fn serve(
     let origin = match limits.requires_proxy_header(side) {
         true => {
             let read = async { proxy_header::read(&mut stream, peer, limits.header_timeout).await.ok() };
-            Box::pin(worker.sweeper.while_arriving(&worker, side, read)).await
+            Box::pin(worker.sweeper.while_arriving(&worker, ClientGroup::of(side, None), read)).await
         }
         false => Some((Origin { source: peer, destination: None }, false)),
     };
@@ -106,7 +107,9 @@ pub(crate) async fn serve(
     is_opaque |= called.is_some_and(|called| worker.snapshot.peek().is_opaque_port(called));
     // Boxed, as above.
     let identified = boxed(|| tls::identify(&worker, &limits, side, stream, peer, called));
-    let Some(mut client) = worker.sweeper.while_arriving(&worker, side, identified).await else {
+    let Some(mut client) =
+        worker.sweeper.while_arriving(&worker, ClientGroup::of(side, None), identified).await
+    else {
         return metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
     };
     client.has_tls_before = has_tls_before;
@@ -139,6 +142,38 @@ pub(crate) async fn serve(
         client = left;
     }
     serve_http(worker, limits, side, peer, client, (intercepted, last_pods), round).await;
+}
+
+/// Serves one connection of an `entry` point until it closes. It carries HTTP, and was not redirected.
+pub(crate) async fn serve_entry_point(
+    worker: Rc<Worker>,
+    entry: Arc<EntryPoint>,
+    (mut stream, peer): (TcpStream, SocketAddr),
+    round: u32,
+) {
+    let (limits, side) = (worker.limits.load(), Direction::Outbound);
+    let metrics = worker.listener_metrics(side);
+    let arriving = async {
+        let (mut peer, mut has_tls_before) = (peer, false);
+        if entry.params.requires_proxy_header {
+            let read = proxy_header::read(&mut stream, peer, limits.header_timeout).await;
+            let (origin, has_tls) = read.inspect_err(|_| metrics.record_rejection("proxy_protocol")).ok()?;
+            (peer, has_tls_before) = (origin.source, has_tls);
+        }
+        let stream = match &entry.edge {
+            Some(edge) => tls::terminate(edge, &limits, stream, peer).await?,
+            None => Stream::Tcp(stream),
+        };
+        Some((peer, Identified { has_tls_before, ..Identified::anonymous(stream) }))
+    };
+    // Boxed, so that an open connection does not include the size of a handshake.
+    let group = ClientGroup::of(side, Some(&entry));
+    let Some((peer, mut client)) = Box::pin(worker.sweeper.while_arriving(&worker, group, arriving)).await
+    else {
+        return metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
+    };
+    client.entry = Some(entry);
+    serve_http(worker, limits, side, peer, client, (None, LastPods::default()), round).await;
 }
 
 /// What the application takes at the port of a connection.
@@ -327,20 +362,21 @@ fn serve_http(
     (intercepted, last_pods): (Option<Intercepted>, LastPods),
     round: u32,
 ) -> impl Future<Output = ()> {
-    let Identified { stream, caller, only_probes, has_tls_before, carriage, received, .. } = client;
+    let Identified { stream, entry, caller, only_probes, has_tls_before, carriage, received, .. } = client;
     // Without TCP_NODELAY the last small segment of a response waits for the client's delayed ACK.
     if let Some(Err(error)) = stream.tcp().map(|stream| stream.set_nodelay(true)) {
         tracing::debug!(%error, "client connection closed before the first request");
     }
     let needs_recheck = side == Direction::Inbound && worker.mesh_tls.is_some() && !only_probes;
     let permission = needs_recheck.then(|| ConnectionPermission::new(caller.clone(), peer.ip()));
-    let state = watched_state(&worker, &limits, side, permission, round);
+    let state = watched_state(&worker, &limits, (side, entry.clone()), permission, round);
     peer_watch::add(&stream, Opener::Peer, Rc::<ConnState>::downgrade(&state));
     let is_local = intercepted.is_some() || peer.ip().to_canonical().is_loopback();
-    state.may_be_spare.set(side == Direction::Outbound && is_local);
-    let source = match &caller {
-        Some(caller) => caller.label.clone(),
-        None => worker.anonymous_label(side).clone(),
+    state.may_be_spare.set(ClientGroup::of(side, entry.as_deref()) == ClientGroup::Application && is_local);
+    let source = match (&caller, &entry) {
+        (Some(caller), _) => caller.label.clone(),
+        (None, Some(entry)) => entry.source.clone(),
+        (None, None) => worker.anonymous_label(side).clone(),
     };
     let socket = stream.tcp().filter(|_| side == Direction::Inbound);
     let caller_address = socket.and_then(|socket| CallerAddress::of(&limits, socket)).map(Box::new);
@@ -354,6 +390,7 @@ fn serve_http(
     let downstream = Rc::new(Downstream {
         worker,
         side,
+        entry,
         peer,
         has_tls_before,
         caller,
@@ -405,15 +442,15 @@ async fn serve_any_version(mut connection: Box<(Rc<Downstream>, GuardedIo<Stream
 fn watched_state(
     worker: &Worker,
     limits: &Arc<ListenersParams>,
-    side: Direction,
+    (side, entry): (Direction, Option<Arc<EntryPoint>>),
     permission: Option<ConnectionPermission>,
     round: u32,
 ) -> Rc<ConnState> {
     let state = ConnState::new(Rc::clone(&worker.clock));
-    if worker.is_draining(side) {
+    if worker.is_draining(ClientGroup::of(side, entry.as_deref()).closes_with()) {
         state.request_graceful();
     }
-    worker.sweeper.watch(&state, limits, side, permission, round);
+    worker.sweeper.watch(&state, limits, (side, entry), permission, round);
     state
 }
 
@@ -422,6 +459,7 @@ fn inside_tunnel(outer: &Downstream, round: u32) -> Rc<Downstream> {
     Rc::new(Downstream {
         worker: Rc::clone(&outer.worker),
         side: outer.side,
+        entry: outer.entry.clone(),
         peer: outer.peer,
         has_tls_before: false,
         caller: None,
@@ -430,7 +468,7 @@ fn inside_tunnel(outer: &Downstream, round: u32) -> Rc<Downstream> {
         probed_port: 0,
         carriage: Carriage::Listener,
         decisions: CallerState::default(),
-        state: watched_state(&outer.worker, &outer.limits, outer.side, None, round),
+        state: watched_state(&outer.worker, &outer.limits, (outer.side, outer.entry.clone()), None, round),
         limits: Arc::clone(&outer.limits),
         intercepted: None,
         caller_address: None,

@@ -8,6 +8,7 @@ mod forwarded;
 mod hold;
 pub(super) mod http2_server;
 pub(super) mod intercept;
+pub(super) mod named;
 pub(super) mod proxy_header;
 pub(super) mod queue;
 mod reject;

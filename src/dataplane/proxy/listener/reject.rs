@@ -11,7 +11,10 @@ use tokio::{
 };
 
 use super::tcp;
-use crate::{context::Worker, message::framing::RejectedHead};
+use crate::{
+    context::{Worker, entry_point::EntryPoint},
+    message::framing::RejectedHead,
+};
 use outrigger_rt::clock;
 use outrigger_telemetry::{
     access_log::{AccessRecord, Failure},
@@ -43,7 +46,7 @@ thread_local! {
 
 /// Rejects a connection above the limit.
 #[expect(clippy::disallowed_methods, reason = "refusals on the worker's runtime, bounded in number and time")]
-pub(super) fn refuse(worker: &Worker, mut stream: TcpStream, side: Direction) {
+pub(super) fn refuse(worker: &Worker, mut stream: TcpStream, side: Direction, entry: Option<&EntryPoint>) {
     if tcp::is_opaque(side, &worker.snapshot.peek()) {
         // TCP has no way to send a reason.
         return worker.inbound_tcp.record_close(TcpResult::Overload);
@@ -51,7 +54,7 @@ pub(super) fn refuse(worker: &Worker, mut stream: TcpStream, side: Direction) {
     worker.listener_metrics(side).record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
     let uses_tls = match side {
         Direction::Inbound => worker.mesh_tls_for(&worker.limits.peek(), side).is_some(),
-        Direction::Outbound => worker.edge.is_some(),
+        Direction::Outbound => entry.map_or(worker.edge.is_some(), |entry| entry.edge.is_some()),
     };
     if uses_tls {
         // A plaintext response would look like a broken handshake.

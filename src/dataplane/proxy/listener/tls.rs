@@ -1,7 +1,7 @@
 //! TLS on the HTTP listeners: which clients need a certificate, and how the others are handled. net/tls.rs performs the
 //! handshake, identity/trust.rs verifies certificates.
 
-use std::{fmt::Display, net::SocketAddr, rc::Rc, time::Duration};
+use std::{fmt::Display, net::SocketAddr, rc::Rc, sync::Arc, time::Duration};
 
 use tokio::{net::TcpStream, time::timeout};
 
@@ -9,6 +9,7 @@ use super::reject;
 use crate::{
     context::{
         Carriage, Worker,
+        entry_point::EntryPoint,
         intercepted::ServerFirstDestinations,
         security::{Caller, Edge, MeshTlsAcceptor},
     },
@@ -31,6 +32,8 @@ const CLOSED_PORT_TIMEOUT: Duration = Duration::from_millis(100);
 /// A connection with the identity of its client.
 pub(super) struct Identified {
     pub(super) stream: Stream,
+    /// Its listener, unless that is the inbound or the outbound one.
+    pub(super) entry: Option<Arc<EntryPoint>>,
     /// The verified caller.
     pub(super) caller: Option<Rc<Caller>>,
     /// The negotiated protocol.
@@ -51,6 +54,7 @@ impl Identified {
     pub(super) fn anonymous(stream: Stream) -> Self {
         Self {
             stream,
+            entry: None,
             caller: None,
             alpn: None,
             only_probes: false,
@@ -277,7 +281,7 @@ async fn handshake(
 
 /// Performs a TLS handshake with a client outside of the mesh, without a client certificate. Returns `None` if it
 /// fails, which is counted. Takes at most the handshake timeout.
-async fn terminate(
+pub(super) async fn terminate(
     edge: &Edge,
     limits: &ListenersParams,
     stream: TcpStream,

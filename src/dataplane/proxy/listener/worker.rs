@@ -29,6 +29,7 @@ use crate::{
         DRAIN_TICK, Worker,
         authz_state::AuthzState,
         egress::HostAddresses,
+        entry_point::{ClientGroup, EntryPoint},
         intercepted::ServerFirstDestinations,
         log_throttle::DenialLog,
         pod_watch::PodWatch,
@@ -65,7 +66,7 @@ const SUSPEND_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct PlaneParams {
     /// Number of worker threads, at least one.
     pub workers: usize,
-    /// Listeners and limits. A reload can change the limits, but not the addresses; for TCP listeners see
+    /// Listeners and limits. A reload can change the limits, but not the addresses; for the named listeners see
     /// [`TcpListeners`](crate::TcpListeners).
     pub listeners: Arc<Live<ListenersParams>>,
     /// The current snapshot.
@@ -289,12 +290,14 @@ fn needs_outbound(worker: &Worker) -> bool {
 }
 
 /// Kind of a listener.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(super) enum ListenerKind {
     /// HTTP, unless the application behind the inbound listener uses another protocol.
     Http(Direction),
     /// A TCP service. A reload can change the parameters for new connections.
     Tcp(Arc<Live<TcpListener>>),
+    /// HTTP with routes of its own, or to one service. The same holds for its parameters.
+    Entry(Arc<Live<EntryPoint>>),
 }
 
 /// Sockets of one worker for one listener.
@@ -378,10 +381,13 @@ impl WorkerListeners {
     fn open(&mut self, socket: ListenerSocket) {
         // Finished tasks of closed listeners are removed here.
         self.running.retain(|listener| !listener.task.is_finished() || listener.load.is_in_use());
-        let side = match socket.kind {
+        let side = match &socket.kind {
             _ if self.is_edge() => Direction::Inbound,
-            ListenerKind::Http(side) => side,
+            ListenerKind::Http(side) => *side,
             ListenerKind::Tcp(_) => Direction::Outbound,
+            ListenerKind::Entry(entry) => {
+                ClientGroup::of(Direction::Outbound, Some(&entry.peek())).closes_with()
+            }
         };
         let load = Arc::clone(&socket.load);
         let (mut drain, mut outbound_closed) =
@@ -461,7 +467,7 @@ impl AcceptLoop {
         let worker = &self.context.worker;
         let direction = match self.kind {
             ListenerKind::Http(side) => side,
-            ListenerKind::Tcp(_) => Direction::Outbound,
+            ListenerKind::Tcp(_) | ListenerKind::Entry(_) => Direction::Outbound,
         };
         // A client that got a descriptor of the reserve is followed by a pause, in which the workers make room.
         let mut is_pausing = false;
@@ -507,14 +513,15 @@ impl AcceptLoop {
         let worker = &self.context.worker;
         sweeper::on_client(worker);
         let mut chosen = None;
-        if let ListenerKind::Http(side) = self.kind {
-            let limits = worker.limits.peek();
-            if !worker.pressure.allows_connection(side, &limits, clock::now()) {
-                return reject::refuse(worker, stream, side);
+        if let Some((side, entry)) = self.http() {
+            let (limits, entry) = (worker.limits.peek(), entry.as_deref());
+            if !worker.load(side, entry).allows_connection(&limits, clock::now()) {
+                return reject::refuse(worker, stream, side, entry);
             }
             if self.load.is_full(limits.max_connections) {
-                chosen = worker.pressure.longest_idle_worker(side);
+                chosen = worker.pressure.longest_idle_worker(ClientGroup::of(side, entry) as usize);
             } else if side == Direction::Outbound
+                && entry.is_none()
                 && limits.preserve_source
                 && !peer.ip().to_canonical().is_loopback()
             {
@@ -545,37 +552,51 @@ impl AcceptLoop {
         if !is_application && !matches!(self.kind, ListenerKind::Http(Direction::Inbound)) {
             worker.clients.record_anonymous();
         }
+        if let ListenerKind::Tcp(listener) = &self.kind {
+            let listener = listener.load();
+            let Some(guards) = self.try_acquire(listener.params.max_connections) else {
+                worker.pressure.record_overflow();
+                return listener.refuse(stream);
+            };
+            tokio::task::spawn_local(async move {
+                let _guards = (guards, open, cohort);
+                listener.serve(worker, stream, peer).await;
+            });
+            return;
+        }
+        let Some((side, entry)) = self.http() else { return };
+        let (max, group) = (worker.limits.peek().max_connections, ClientGroup::of(side, entry.as_deref()));
+        let Some(guards) = self.try_acquire(max).or_else(|| self.replace_idle(group, max)) else {
+            return reject::refuse(&worker, stream, side, entry.as_deref());
+        };
+        let (round, guards) = (open.round, (guards, open, cohort));
+        match entry {
+            Some(entry) => tokio::task::spawn_local(async move {
+                let _guards = guards;
+                connection::serve_entry_point(worker, entry, (stream, peer), round).await;
+            }),
+            None => tokio::task::spawn_local(async move {
+                let _guards = guards;
+                connection::serve(worker, stream, peer, side, round).await;
+            }),
+        };
+    }
+
+    /// The side of its requests, and its entry point if it is one; `None` for a TCP service.
+    fn http(&self) -> Option<(Direction, Option<Arc<EntryPoint>>)> {
         match &self.kind {
-            &ListenerKind::Http(side) => {
-                let max = worker.limits.peek().max_connections;
-                let Some(guards) = self.try_acquire(max).or_else(|| self.replace_idle(side, max)) else {
-                    return reject::refuse(&worker, stream, side);
-                };
-                tokio::task::spawn_local(async move {
-                    let (round, _guards) = (open.round, (guards, open, cohort));
-                    connection::serve(worker, stream, peer, side, round).await;
-                });
-            }
-            ListenerKind::Tcp(listener) => {
-                let listener = listener.load();
-                let Some(guards) = self.try_acquire(listener.params.max_connections) else {
-                    worker.pressure.record_overflow();
-                    return listener.refuse(stream);
-                };
-                tokio::task::spawn_local(async move {
-                    let _guards = (guards, open, cohort);
-                    listener.serve(worker, stream, peer).await;
-                });
-            }
+            ListenerKind::Http(side) => Some((*side, None)),
+            ListenerKind::Entry(entry) => Some((Direction::Outbound, Some(entry.load()))),
+            ListenerKind::Tcp(_) => None,
         }
     }
 
     /// Like [`Self::try_acquire`] on a full listener, if an idle connection can close instead.
-    fn replace_idle(&self, side: Direction, max: u32) -> Option<(ConnectionGuard, Weak<ListenerContext>)> {
+    fn replace_idle(&self, group: ClientGroup, max: u32) -> Option<(ConnectionGuard, Weak<ListenerContext>)> {
         let worker = &self.context.worker;
         worker.pressure.record_overflow();
         // Both count until the idle one has closed, which a client with HTTP/2 can delay.
-        self.try_acquire(max.saturating_mul(2)).filter(|_| worker.sweeper.make_room_on(worker, side))
+        self.try_acquire(max.saturating_mul(2)).filter(|_| worker.sweeper.make_room_on(worker, group))
     }
 
     /// Counts a connection until the guards are dropped; `None` if the listener already has `max`.

@@ -149,7 +149,7 @@ fn find_special_fields(headers: &HeaderMap) -> SpecialFields {
 }
 
 /// Whether only sidecars may set a field of this name, or one that a reader may confuse with it (`_` or `.` for `-`).
-fn is_reserved(name: &str) -> bool {
+pub(crate) fn is_reserved(name: &str) -> bool {
     let start = name.get(..RESERVED_PREFIX.len());
     start.is_some_and(|start| is_header_alias(start, RESERVED_PREFIX))
         || is_header_alias(name, FORWARDED_CLIENT_CERT.as_str())

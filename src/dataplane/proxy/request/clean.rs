@@ -1,15 +1,21 @@
 //! Cleans the head of a request, and says in it who the client is.
 
-use http::{HeaderValue, header, request::Parts};
+use http::{HeaderMap, HeaderValue, header, request::Parts};
 
-use super::{client_request::Client, record::forwarded, route::ambiguous_path};
+use super::{
+    client_request::Client,
+    record::forwarded,
+    route::{ambiguous_path, passed_on},
+};
 use crate::message::{
     error::Refused,
     headers::{self, AbsoluteForm, RequestInfo},
     hints::{self, Hints},
     upgrade::Upgrade,
 };
-use outrigger_snapshot::MeshSnapshot;
+use outrigger_policy::authz::is_header_alias;
+use outrigger_snapshot::{MeshSnapshot, listeners::EntryPointParams};
+use outrigger_telemetry::request_id::REQUEST_ID;
 
 /// Leaves in `head` what routes, rules and the application may rely on. `caller` has the fields that describe a verified client,
 /// and `websocket` is what an extended CONNECT has asked for.
@@ -37,12 +43,38 @@ pub(super) fn head(
     }
     if let Some([certificate, service]) = caller {
         hints::set_caller(&mut head.headers, certificate, service);
-    } else if let Some(hops) = client.limits.trusted_hops(client.side) {
+    } else if let Some(hops) = client.trusted_hops() {
         let peer = client.ip.to_canonical();
         forwarded::set_headers(&mut head.headers, peer, client.is_https, &info.authority, hops);
+        if client.entry.is_some_and(|entry| !entry.requires_proxy_header && hops == 0) {
+            forwarded::set_plaintext_unless_known(&mut head.headers);
+        }
     }
     Ok(info)
 }
+
+/// Removes the fields with which a visitor of `entry` could steer this sidecar or a later one. Must run before anything reads
+/// them, also for a request that is rejected.
+#[inline(never)]
+pub(super) fn drop_hints(entry: &EntryPointParams, fields: &mut HeaderMap) {
+    if !entry.ignores_hints() {
+        return;
+    }
+    // A proxy in front may give requests the IDs that its own log has.
+    let keeps_id = entry.trusted_hops > 0;
+    headers::remove_all(fields, |name| {
+        let name = name.as_str();
+        headers::is_reserved(name)
+            || HINTS.iter().any(|hint| is_header_alias(name, hint))
+            || name.get(..B3_PREFIX.len()).is_some_and(|start| is_header_alias(start, B3_PREFIX))
+            || (!keeps_id && is_header_alias(name, REQUEST_ID.as_str()))
+    });
+    passed_on::forget_rounds(fields);
+}
+
+/// Deadlines, and trace contexts with their decisions about sampling.
+const HINTS: [&str; 5] = ["x-request-timeout-ms", "grpc-timeout", "traceparent", "tracestate", "b3"];
+const B3_PREFIX: &str = "x-b3-";
 
 /// Cleans the head of a client that does not know of the sidecar. If it takes the server for a forward proxy, that gets its target
 /// and its credentials.

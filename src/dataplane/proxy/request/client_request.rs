@@ -9,8 +9,9 @@ use crate::{
     message::{client_body::ClientBody, headers::RequestInfo},
     request::record::RequestRecord,
 };
-use outrigger_policy::route::{self, RequestView};
-use outrigger_snapshot::listeners::ListenersParams;
+use outrigger_policy::route::{self, RequestView, RouteTable};
+use outrigger_snapshot::MeshSnapshot;
+use outrigger_snapshot::listeners::{EntryPointParams, ListenersParams};
 use outrigger_types::{Direction, SpiffeId};
 
 /// A request whose head was cleaned, before it is sent to an endpoint. Its record knows the client's connection.
@@ -25,6 +26,7 @@ pub(crate) struct ClientRequest {
 #[derive(Clone, Copy)]
 pub(crate) struct Client<'a> {
     pub(super) side: Direction,
+    pub(super) entry: Option<&'a EntryPointParams>,
     pub(super) ip: IpAddr,
     pub(super) id: Option<&'a SpiffeId>,
     pub(super) is_https: bool,
@@ -36,11 +38,29 @@ pub(crate) struct Client<'a> {
     pub(super) last_pods: Option<&'a LastPods>,
 }
 
+impl Client<'_> {
+    /// The routes of its listener; `None` if it has none.
+    #[inline]
+    pub(super) fn table<'s>(&self, snapshot: &'s MeshSnapshot) -> Option<&'s RouteTable> {
+        match self.entry {
+            Some(entry) if entry.has_own_routes() => snapshot.table.published_on(&entry.name),
+            Some(_) | None => Some(&snapshot.table),
+        }
+    }
+
+    /// Like [`Downstream::trusted_hops`].
+    #[inline]
+    pub(super) fn trusted_hops(&self) -> Option<usize> {
+        self.entry.map_or_else(|| self.limits.trusted_hops(self.side), EntryPointParams::trusted_hops)
+    }
+}
+
 impl Downstream {
     #[inline]
     pub(super) fn client(&self) -> Client<'_> {
         Client {
             side: self.side,
+            entry: self.entry.as_ref().map(|entry| &entry.params),
             ip: self.peer.ip(),
             id: self.caller_id(),
             is_https: self.is_https(),

@@ -31,7 +31,8 @@ use outrigger_policy::{
 };
 use outrigger_rt::clock;
 use outrigger_snapshot::{
-    Cluster, Destination, Endpoint, Forward, MeshSnapshot, Route, SelectionId, listeners::ListenersParams,
+    Cluster, Destination, Endpoint, Forward, MeshSnapshot, Route, SelectionId,
+    listeners::{EntryPointParams, ListenersParams},
 };
 use outrigger_types::{Direction, Mono, SpiffeId, idempotency_key};
 
@@ -40,6 +41,7 @@ pub struct DryRun<'a> {
     snapshot: &'a MeshSnapshot,
     listeners: &'a ListenersParams,
     side: Direction,
+    entry: Option<&'a EntryPointParams>,
     caller: Option<&'a SpiffeId>,
     sent: HeaderMap,
     head: Parts,
@@ -84,19 +86,46 @@ impl<'a> DryRun<'a> {
         listeners: &'a ListenersParams,
         side: Direction,
         caller: Option<&'a SpiffeId>,
+        head: Parts,
+    ) -> Result<Self, (StatusCode, &'static str)> {
+        Self::at(snapshot, listeners, (side, None), caller, head)
+    }
+
+    /// Like [`DryRun::new`], for an `entry` point.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn at_entry_point(
+        snapshot: &'a MeshSnapshot,
+        listeners: &'a ListenersParams,
+        entry: &'a EntryPointParams,
+        mut head: Parts,
+    ) -> Result<Self, (StatusCode, &'static str)> {
+        clean::drop_hints(entry, &mut head.headers);
+        Self::at(snapshot, listeners, (Direction::Outbound, Some(entry)), None, head)
+    }
+
+    fn at(
+        snapshot: &'a MeshSnapshot,
+        listeners: &'a ListenersParams,
+        (side, entry): (Direction, Option<&'a EntryPointParams>),
+        caller: Option<&'a SpiffeId>,
         mut head: Parts,
     ) -> Result<Self, (StatusCode, &'static str)> {
         let sent = head.headers.clone();
         let resolved = ResolvedHosts::default();
-        let is_https = listeners.listener(side).is_some_and(|listener| listener.tls.is_some());
-        let client = Client { side, id: caller, is_https, ..application(listeners, &resolved) };
+        let is_https = match entry {
+            Some(entry) => entry.tls.is_some(),
+            None => listeners.listener(side).is_some_and(|listener| listener.tls.is_some()),
+        };
+        let client = Client { side, entry, id: caller, is_https, ..application(listeners, &resolved) };
         let service = caller.and_then(|id| HeaderValue::from_str(id.service()?).ok());
         // There is no certificate to describe.
         let certificate = HeaderValue::from_static("");
         let identity = service.as_ref().map(|service| [&certificate, service]);
         let info = clean::head(snapshot, &client, identity, None, &mut head)
             .map_err(|refused| (refused.status, refused.reason))?;
-        Ok(Self { snapshot, listeners, side, caller, sent, head, info })
+        Ok(Self { snapshot, listeners, side, entry, caller, sent, head, info })
     }
 
     /// The cleaned head.
@@ -112,7 +141,7 @@ impl<'a> DryRun<'a> {
     /// Routes an outbound request.
     pub fn route(&self) -> Routing {
         let resolved = ResolvedHosts::default();
-        let client = application(self.listeners, &resolved);
+        let client = Client { entry: self.entry, ..application(self.listeners, &resolved) };
         if let Some(route) = by_name::outbound_route(self.snapshot, &client, &self.head, &self.info) {
             return Routing::Route(route);
         }
@@ -305,6 +334,7 @@ impl<'a> DryRun<'a> {
 fn application<'a>(limits: &'a ListenersParams, resolved: &'a ResolvedHosts) -> Client<'a> {
     Client {
         side: Direction::Outbound,
+        entry: None,
         ip: CLIENT,
         id: None,
         is_https: false,

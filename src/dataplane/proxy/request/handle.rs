@@ -153,6 +153,9 @@ fn prepare(
     record: &mut RequestRecord,
 ) -> Result<Option<RequestInfo>, Box<Rejection>> {
     let is_http2 = head.version == Version::HTTP_2;
+    if let Some(entry) = &record.downstream.entry {
+        clean::drop_hints(&entry.params, &mut head.headers);
+    }
     if !is_http2 && head.method.as_str() == REJECT_METHOD {
         return Err(rejection::from_guard(snapshot, record));
     }

@@ -32,6 +32,8 @@ pub(crate) struct UpstreamRequest {
     pub(crate) head: Parts,
     pub(crate) body: RequestBody,
     pub(crate) authority: HeaderValue,
+    /// Replaces `authority` in the current attempt.
+    pub(crate) endpoint_host: Option<Box<str>>,
     pub(crate) upgrade: Option<Box<Upgrade>>,
     pub(crate) wants_trailers: bool,
     /// Whether the client waits for a 100 before it sends the body.
@@ -130,6 +132,7 @@ impl UpstreamRequest {
             head,
             body: RequestBody::Empty,
             authority,
+            endpoint_host: None,
             upgrade: None,
             wants_trailers: false,
             expects_continue: false,
@@ -180,7 +183,11 @@ impl UpstreamRequest {
     /// Returns its authority. A client of HTTP/1.0 may have sent none; then it is the name of the service, because HTTP/2 needs
     /// one, and many servers reject an empty `Host`.
     fn host<'a>(&'a self, cluster: &'a Cluster) -> &'a [u8] {
-        if self.authority.is_empty() { cluster.params.name.as_bytes() } else { self.authority.as_bytes() }
+        match &self.endpoint_host {
+            Some(host) => host.as_bytes(),
+            None if self.authority.is_empty() => cluster.params.name.as_bytes(),
+            None => self.authority.as_bytes(),
+        }
     }
 
     /// Adds headers for the next hop: remaining time, number of the attempt, trace context.
@@ -209,6 +216,10 @@ pub(crate) async fn run(
     deadline: &mut Deadline,
     started: Mono,
 ) -> Result<Box<UpstreamResponse>, ProxyError> {
+    // The previous attempt may have gone to another service.
+    if cluster.params.sends_endpoint_host || outgoing.endpoint_host.is_some() {
+        outgoing.endpoint_host = cluster.host_of(&pool.endpoint.borrow());
+    }
     // What has to wait is boxed, so that the future of every request does not include its size.
     let version = choose_version(pool, cluster, outgoing);
     let lease = match take_connection(version, pool, cluster, outgoing, started) {

@@ -178,6 +178,8 @@ impl<'a> Candidate<'a> {
             priority: 0,
             tags: self.facts.tags.clone(),
             node: Some(Arc::clone(&self.facts.node)),
+            host: None,
+            check_port: None,
         }
     }
 

@@ -51,6 +51,8 @@ fn of_name(
         priority: named.priority,
         tags: named.tags.clone(),
         node: node.clone(),
+        host: Some(named.host.trim_end_matches('.').into()),
+        check_port: named.check_port,
     };
     addresses.iter().map(endpoint).collect()
 }
@@ -89,6 +91,7 @@ mod tests {
                 weight,
                 priority: 0,
                 tags: Tags::default(),
+                check_port: None,
             });
             if !addresses.is_empty() {
                 resolved.insert(

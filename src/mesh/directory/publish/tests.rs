@@ -49,6 +49,7 @@ fn params(clusters: Vec<ClusterParams>) -> DirectoryParams {
         ext_authz: None,
         routes: Vec::new(),
         tcp_subsets: Vec::new(),
+        presumed_tcp: Vec::new(),
         clusters: clusters.into_iter().map(Arc::new).collect(),
         in_file: InFile { routes: usize::MAX, services: usize::MAX },
         by_name: None,

@@ -14,7 +14,7 @@ use crate::recent_counts::{by_route, is_selected};
 use outrigger_api::shared::{RequestFilter, SidecarTraffic, TouchedRequests, Usage};
 use outrigger_config::{Record, RecordKind, RecordStatus, Succession};
 use outrigger_directory::{NO_ROUTE, PASSTHROUGH, named_route};
-use outrigger_policy::route::{RouteMatch, RouteParams, RouteTable, Sample};
+use outrigger_policy::route::{OUTBOUND_LISTENER, RouteMatch, RouteParams, RouteTable, Sample};
 use outrigger_process::{
     calls::{CALL_TIMEOUT, MemberCalls},
     queries::{Question, reply},
@@ -187,6 +187,16 @@ fn rerouted(
         } else if loose_table.find(&view).is_some() {
             usage = usage.min(Usage::Likely);
             without.insert(from.to_owned());
+        }
+    }
+    // The requests of visitors are not sampled, so they may move between all routes of their listener.
+    let all = || now.iter().chain(then);
+    let named = all().filter(is_changed).flat_map(|route| route.matcher.listener_names());
+    for listener in named.filter(|name| *name != OUTBOUND_LISTENER).collect::<BTreeSet<_>>() {
+        usage = Usage::Recent;
+        for route in all().filter(|route| route.matcher.is_on(listener)) {
+            with.insert(route.name.to_string());
+            without.insert(route.name.to_string());
         }
     }
     // Requests that were not sampled may lose their route, too. But those that failed for lack of one are no baseline

@@ -66,7 +66,8 @@ pub(super) fn captures(
     // A route that takes only some paths or methods of a service takes too much as well.
     let by_host = |route: &Arc<RouteParams>| match is_changed(route) {
         true => {
-            let matcher = RouteMatch { hosts: route.matcher.hosts.clone(), ..RouteMatch::default() };
+            let RouteMatch { listeners, hosts, .. } = route.matcher.clone();
+            let matcher = RouteMatch { listeners, hosts, ..RouteMatch::default() };
             Arc::new(RouteParams { matcher, ..RouteParams::clone(route) })
         }
         false => Arc::clone(route),

@@ -107,11 +107,13 @@ pub(super) fn cancelled_in_own_service(config: &Config) -> Cancelled {
 pub(super) fn cancelled_sections(config: &Config) -> Cancelled {
     let directory = &config.directory;
     let mut keys = Cancelled::default();
-    if config.listeners.outbound.is_none() && !directory.routes.is_empty() {
+    let has_outbound_routes = directory.routes.iter().any(|route| route.matcher.listeners.is_empty());
+    let has_local_port = config.listeners.http.iter().any(|listener| !listener.has_own_routes());
+    if config.listeners.outbound.is_none() && has_outbound_routes && !has_local_port {
         keys.add(
             &["routes"],
             "has no effect without `listeners.outbound`",
-            "enable the listener, or remove the routes",
+            "enable the listener, or remove the routes that have no `listeners`",
         );
     }
     if config.listeners.inbound.is_none() {

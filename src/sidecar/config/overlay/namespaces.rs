@@ -10,7 +10,7 @@ use super::{
 use crate::{Config, tree::Node};
 use outrigger_policy::{
     authz::{Action, Intentions, RuleSource},
-    route::{HostPattern, RouteParams},
+    route::{HostPattern, OUTBOUND_LISTENER, RouteParams},
 };
 use outrigger_types::{
     NamespacePattern,
@@ -186,7 +186,12 @@ pub(super) fn prefer_consumers(bundle: &mut Config, in_file: usize) {
     let mut position = 0;
     routes.retain_mut(|route| {
         position += 1;
-        if position <= in_file || is_consumer(route) || !route.matcher.hosts.iter().any(is_taken) {
+        let is_published = !route.matcher.is_on(OUTBOUND_LISTENER);
+        if position <= in_file
+            || is_published
+            || is_consumer(route)
+            || !route.matcher.hosts.iter().any(is_taken)
+        {
             return true;
         }
         Arc::make_mut(route).matcher.hosts.retain(|host| !is_taken(host));

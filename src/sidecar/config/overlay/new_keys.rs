@@ -9,7 +9,7 @@ impl Record {
     pub fn setting_of_0_6(&self) -> Option<&'static str> {
         let keys: &[&'static str] = match self.kind {
             RecordKind::Policy => &[CONCURRENCY, "wait_for_instance"],
-            RecordKind::Route => &["failover"],
+            RecordKind::Route => &["failover", "listeners"],
             RecordKind::Intention => &["ports", "except"],
             RecordKind::Limit | RecordKind::Canary | RecordKind::Task => return None,
         };
@@ -36,6 +36,7 @@ mod tests {
             ("policies/*", "panic_threshold: auto", Some("panic_threshold: auto")),
             ("policies/a", "panic_threshold: 50", None),
             ("routes/a", "{ split: [], failover: false }", Some("failover")),
+            ("routes/a", "{ listeners: [public], service: a }", Some("listeners")),
             ("routes/a", "service: failover", None),
             ("routes/a", "mirror: [{ service: a }, { service: a, subset: { v: 2 } }]", Some("mirror.subset")),
             ("routes/a", "{ subset: { v: 1 }, mirror: { service: a } }", None),

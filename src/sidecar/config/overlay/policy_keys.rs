@@ -12,8 +12,17 @@ use crate::{
 pub const ALL_SERVICES: &str = "*";
 
 /// Keys of a service that shared policies cannot set: its address, its protocol and the identity for connections.
-const FILE_ONLY_KEYS: [&str; 8] =
-    ["endpoints", "dns", "dns_refresh", "instances_of", "subset", "protocol", "tls", "send_proxy_protocol"];
+const FILE_ONLY_KEYS: [&str; 9] = [
+    "endpoints",
+    "dns",
+    "dns_refresh",
+    "instances_of",
+    "subset",
+    "protocol",
+    "tls",
+    "send_proxy_protocol",
+    "host_header",
+];
 
 pub(super) const EGRESS: &str = "egress";
 pub(super) const CONCURRENCY: &str = "concurrency";
@@ -46,6 +55,12 @@ pub(super) fn check(record: &Record, node: &Node, report: &mut Report) {
         error(codes::RECORD, entry.key_span, format!("`{}` cannot be set in a shared policy", entry.key))
             .label("can only be set in files")
             .help("a policy cannot change the address or the protocol of a service")
+            .add_to(report);
+    }
+    // It names files of the caller's machine, and could turn off the proof of who answers.
+    if let Some(entry) = node.get("health_check").and_then(|check| check.entry("tls")) {
+        error(codes::RECORD, entry.key_span, "`health_check.tls` cannot be set in a shared policy")
+            .label("can only be set in files")
             .add_to(report);
     }
     let has_no_default = |key: &str| {

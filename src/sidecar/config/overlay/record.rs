@@ -12,11 +12,13 @@ use super::{
 use crate::{
     Config, Findings, Severity, codes, diagnostic, environment, form,
     report::{Report, error},
+    sections::listeners::entry_points::takes_routes,
     span::Span,
     tree::{Content, Entry, Node},
     value, yaml,
 };
 use outrigger_directory::CanaryShare;
+use outrigger_policy::route::OUTBOUND_LISTENER;
 use outrigger_snapshot::VersionSplit;
 
 /// A valid record that can be combined with the file.
@@ -86,7 +88,7 @@ impl Candidate {
                 canary::check(&record.name, &node, &mut report);
                 base.may_call(&record.name)
             }
-            RecordKind::Route => true,
+            RecordKind::Route => listeners_of(&node).any(|name| takes_routes(&base.bundle().listeners, name)),
             RecordKind::Task => false,
         };
         let applies_here = is_selected && is_relevant || follows_here(record, &node, base, succession);
@@ -98,6 +100,9 @@ impl Candidate {
                 .label("shared rules are added to the rules in the file")
                 .help("use another name for the shared rule")
                 .add_to(&mut report);
+        }
+        if record.kind == RecordKind::Route && applies_here {
+            check_replaced_route(record, &node, base, &mut report);
         }
         if report.failed() {
             return Err(to_findings(text, Some(&node), report));
@@ -200,6 +205,30 @@ impl Candidate {
             return RecordStatus::NotApplicable;
         }
         RecordStatus::Quarantined(findings)
+    }
+}
+
+/// The listeners of the route at `node`. Mistakes in the list are reported when the route is read.
+fn listeners_of(node: &Node) -> impl Iterator<Item = &str> {
+    let items = node.get("listeners").map_or(&[][..], Node::items);
+    let names = items.iter().filter_map(|item| Some(item.scalar()?.text.as_str()));
+    names.chain(items.is_empty().then_some(OUTBOUND_LISTENER))
+}
+
+/// Reports a shared route that would take a route of the file away from one of its listeners. Its author did not mean that
+/// listener, and the missing route may be the one that keeps visitors from some paths.
+fn check_replaced_route(record: &Record, node: &Node, base: &Base, report: &mut Report) {
+    let position = base.index().routes.get(&record.name);
+    let Some(replaced) = position.and_then(|position| base.bundle().directory.routes.get(*position)) else {
+        return;
+    };
+    if let Some(lost) =
+        replaced.matcher.listener_names().find(|own| listeners_of(node).all(|name| name != *own))
+    {
+        error(codes::RECORD, node.span, format!("a route in the file is also called `{}`", record.name))
+            .label(format!("that route is on the listener `{lost}`, and this one is not"))
+            .help("use another name for the shared route")
+            .add_to(report);
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{http_edits, load_balancer::only_true};
+use super::{http_edits, load_balancer::only_true, upstream_tls::CHECK_TLS};
 use crate::{
     codec::{Codec, Count, PORT, Plain, WAIT, at_least},
     codes, defaults,
@@ -63,6 +63,7 @@ keys! {
         "tcp",
         "grpc",
         "port" => port: PORT,
+        "tls" => tls: CHECK_TLS; aliases ["check_ssl", "ssl", "https"],
         "host",
         "headers",
         "expected_statuses"; aliases ["status", "codes"],

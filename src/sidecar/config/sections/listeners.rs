@@ -1,10 +1,13 @@
 //! `listeners`: addresses of the listeners, and checks for conflicts between them. The admin API is in `admin`.
 
+pub(crate) mod entry_points;
+
 use std::{collections::HashMap, net::SocketAddr, path::PathBuf, sync::Arc};
 
 use rustc_hash::FxHashSet;
 use serde_json::Value;
 
+use self::entry_points::ENTRY_POINT;
 use super::{
     load_balancer::SUBSET,
     mtls::VERSIONS,
@@ -68,6 +71,7 @@ pub(crate) fn read(
     let mut params = ListenersParams {
         inbound,
         outbound: listener(root, &fields, "listeners.outbound", (defaults::OUTBOUND, false), bound, report),
+        http: Vec::new(),
         tcp: Vec::new(),
         tcp_idle_timeout: defaults::TCP_IDLE_TIMEOUT,
         detect_timeout: None,
@@ -120,6 +124,9 @@ pub(crate) fn read(
             .help("write `dns: 127.0.0.1:15053`, or delete this key")
             .add_to(report);
     }
+    if let Some(node) = fields.get("http") {
+        params.http = entry_points::read(node, bound, report);
+    }
     if let Some(node) = fields.get("tcp") {
         params.tcp = tcp_listeners(node, &params, bound, forwards, report);
     }
@@ -128,7 +135,7 @@ pub(crate) fn read(
 
 /// Formats the section as in the file.
 pub(crate) fn show(listeners: &ListenersParams) -> Value {
-    let ListenersParams { inbound, outbound, tcp, transparent, .. } = listeners;
+    let ListenersParams { inbound, outbound, http, tcp, transparent, .. } = listeners;
     let mut fields = LISTENERS.to_map(listeners);
     for (key, listener) in [("inbound", inbound), ("outbound", outbound)] {
         let mut shown = listener.as_ref().map(|listener| LISTENER.to_map(listener)).unwrap_or_default();
@@ -136,6 +143,7 @@ pub(crate) fn show(listeners: &ListenersParams) -> Value {
         put(&mut fields, key, shown);
     }
     put(&mut fields, "transparent", *transparent);
+    put(&mut fields, "http", json_list(http.iter().map(|listener| ENTRY_POINT.show(listener))));
     put(&mut fields, "tcp", json_list(tcp.iter().map(|listener| TCP_LISTENER.show(listener))));
     Value::Object(fields)
 }
@@ -156,6 +164,7 @@ keys! {
     static LISTENERS: ListenersParams = "listeners", "inbound: { address: \"0.0.0.0:15006\" }" {
         "inbound"; aliases ["ingress"],
         "outbound"; aliases ["egress"],
+        "http"; aliases ["entry_points", "entrypoints", "frontends"],
         "tcp",
         "dns" => dns: OPTIONAL_ADDRESS,
         "tcp_idle_timeout" => tcp_idle_timeout: WAIT,
@@ -180,7 +189,7 @@ keys! {
         "max_concurrent_streams" => max_concurrent_streams: Count(1..=7000),
         "normalize" => normalisation: NORMALIZE; aliases ["normalise", "path_normalization"],
     }
-    rest { inbound: _, outbound: _, tcp: _, transparent: _, mtls: _ }
+    rest { inbound: _, outbound: _, http: _, tcp: _, transparent: _, mtls: _ }
     check |params, fields, _| {
         // `silence_timeout` was added later, so `stream_idle_timeout` alone sets both.
         if fields.get("stream_idle_timeout").is_some() && fields.get("silence_timeout").is_none() {
@@ -260,6 +269,7 @@ fn listener(
         passthrough: true,
         tls: None,
         trusted_hops: 0,
+        has_trusted_clients: false,
     };
     let key = name.trim_start_matches("listeners.");
     let fields = listeners.section(key, LISTENER.section, root.span, report);
@@ -273,7 +283,9 @@ fn listener(
     }
     if key != "outbound" {
         let reason = "here: callers use the mutual TLS of the mesh (`mtls`)";
-        fields.reject_key("tls", reason, "only for `listeners.outbound`", report);
+        fields.reject_key("tls", reason, "only for `listeners.http` and `listeners.outbound`", report);
+        let reason = "here: `intentions` says who may call";
+        fields.reject_key("clients", reason, "only for `listeners.http` and `listeners.outbound`", report);
     }
     if !fields.value("enabled", &FLAG, true, report) {
         return None;
@@ -291,10 +303,20 @@ keys! {
         "proxy_protocol" => requires_proxy_header: PROXY_PROTOCOL,
         "detect" => detect: DETECT,
         "passthrough" => passthrough: FLAG,
-        "tls" => tls: OptionalMapping(&EDGE_TLS, |_| NO_CERTIFICATES),
+        "tls" => tls: TLS,
         "trusted_hops" => trusted_hops: Count(0..=10),
+        "clients" => has_trusted_clients: TRUSTED_CLIENTS,
     }
 }
+
+/// `tls` of a listener.
+static TLS: OptionalMapping<EdgeParams> = OptionalMapping(&EDGE_TLS, |_| NO_CERTIFICATES);
+
+/// `clients`. Only shown if they are trusted, because the inbound listener does not have this key.
+const TRUSTED_CLIENTS: Plain<bool> = Plain {
+    read: |node, report| value::word(node, &[("any", false), ("trusted", true)], &[], report),
+    show: |is_trusted| is_trusted.then_some("trusted").into(),
+};
 
 keys! {
     static EDGE_TLS: EdgeParams = "tls",
@@ -439,6 +461,18 @@ pub(crate) fn tcp_subsets(listeners: &ListenersParams) -> Vec<(Arc<str>, Tags)> 
     selected.map(|(service, tags)| (Arc::clone(service), tags.clone())).collect()
 }
 
+/// Returns the services of `forwards` about which the file says nothing else: neither in `services`, nor in a route.
+pub(crate) fn presumed_tcp(
+    forwards: &[ServiceRef],
+    routed: impl Iterator<Item = ServiceRef>,
+    services: &Services,
+) -> Vec<Arc<str>> {
+    let named = forwards.iter().map(|forward| Arc::clone(&forward.service));
+    let mut presumed: Vec<_> = named.filter(|name| !services.names.contains_key(name)).collect();
+    routed.for_each(|one| presumed.retain(|name| *name != one.service));
+    presumed
+}
+
 /// Warns about subsets of TCP listeners without endpoints.
 pub(crate) fn check_subsets(root: &Fields<'_>, services: &Services, report: &mut Report) {
     let listeners = root.get("listeners").and_then(|section| section.get("tcp")).map_or(&[][..], Node::items);
@@ -476,7 +510,9 @@ pub(crate) fn check_forwards(
         if is_http {
             error(codes::NOT_TCP, *span, format!("`{service}` is not a TCP service"))
                 .label("this listener forwards a byte stream")
-                .help(format!("set `protocol: tcp` in `services.{service}`"))
+                .help(format!(
+                    "for a local HTTP port, move this listener to `listeners.http`; else set `protocol: tcp` in `services.{service}`"
+                ))
                 .add_to(report);
         }
     }

@@ -30,7 +30,7 @@ keys! {
         "query" => query: OptionalList("conditions", QUERY); aliases ["query_params", "query_parameters"],
         "precedence" => precedence: PRECEDENCE; aliases ["priority"],
     }
-    rest { path: _ }
+    rest { path: _, listeners: _ }
     check |matcher, fields, report| {
         matcher.path = path_pattern(fields, report).unwrap_or_default();
         for key in ["hosts", "methods", "headers", "query"] {

@@ -16,6 +16,7 @@ use serde_json::{Map, Value, json};
 use super::{
     cors::CORS_SECTION,
     http_edits::{HEADERS, TARGET_HEADERS},
+    listeners::entry_points::ROUTE_LISTENERS,
     load_balancer::{HASH_KEY, SUBSET},
     retry::{self, RETRY},
     route_match::MATCHER,
@@ -115,6 +116,7 @@ keys! {
     static ROUTE: RouteParams = "route", "match: { path_prefix: / }, service: api" {
         "name" => name: text(|node, report| form::name(node, "route", "/", report)),
         "match" => matcher: MATCHER,
+        "listeners" in all.matcher.listeners: ROUTE_LISTENERS; aliases ["entry_points", "entrypoints", "gateways"],
         "service"; aliases ["cluster", "backend", "upstream"],
         "split"; aliases ["weighted_clusters", "backends"],
         "redirect",

@@ -51,6 +51,12 @@ const PROXY_VERSION: Plain<Option<ProxyVersion>> = Plain {
     show: |version| version.map_or(Value::Null, |_| value::word_for(version, &PROXY_VERSIONS).into()),
 };
 
+/// `host_header`; only shown if it differs from the default.
+const HOST_HEADER: Plain<bool> = Plain {
+    read: |node, report| value::word(node, &[("request", false), ("endpoint", true)], &[], report),
+    show: |is_endpoint| is_endpoint.then_some("endpoint").into(),
+};
+
 /// A service with the positions that later checks report.
 #[derive(Debug)]
 pub(crate) struct Service {
@@ -217,6 +223,7 @@ fn read_service(
     params.tls = upstream_tls::with_default_server_name(&source, params.tls, fields, report);
     params.source = source;
     endpoints::check_weights(&params, fields, report);
+    endpoints::check_unused(&params, fields, report);
     Some(Service { params, endpoints })
 }
 
@@ -230,6 +237,7 @@ pub(crate) fn default_service(inherited: &Inherited) -> ClusterParams {
         protocol: Protocol::Auto,
         tls: inherited.tls.clone(),
         send_proxy: None,
+        sends_endpoint_host: false,
         balance: inherited.balance.clone(),
         calls: CallParams {
             timeout: inherited.timeout,
@@ -263,6 +271,7 @@ keys! {
         "protocol" => protocol: Words(&PROTOCOLS),
         "tls" => tls: UPSTREAM,
         "send_proxy_protocol" => send_proxy: PROXY_VERSION,
+        "host_header" => sends_endpoint_host: HOST_HEADER; aliases ["auto_host_rewrite"],
         "load_balancer" => balance: BALANCER; aliases ["lb_policy", "balance"],
         "timeout" in all.calls.timeout: LIMIT; aliases ["request_timeout"],
         "retry" in all.calls.retry: RETRY; aliases ["retries", "retry_policy"],

@@ -17,7 +17,7 @@ use outrigger_identity::{
     TlsVersion,
     external::{ClientFiles, ExternalTlsParams, Roots},
 };
-use outrigger_snapshot::{EndpointSource, UpstreamTlsParams};
+use outrigger_snapshot::{CheckTls, EndpointSource, UpstreamTlsParams};
 
 const TLS_VERSIONS: [(&str, TlsVersion); 2] = [("tls1.2", TlsVersion::V12), ("tls1.3", TlsVersion::V13)];
 
@@ -41,6 +41,32 @@ const EXTERNAL_ONLY_KEYS: [&str; 5] = ["server_name", "ca_file", "cert_file", "k
 
 /// `tls` of a service; nothing is inherited if it is set.
 pub(crate) const UPSTREAM: Plain<UpstreamTlsParams> = Plain { read, show };
+
+/// `tls` of a health check: as that of a server outside the mesh, or `none`, or `unverified`.
+pub(super) const CHECK_TLS: Plain<CheckTls> = Plain {
+    read: |node, report| {
+        if value::is_word(node, "none", report) {
+            return Some(CheckTls::Disabled);
+        }
+        if value::is_word(node, "unverified", report) {
+            return Some(CheckTls::Unverified);
+        }
+        match read(node, report)? {
+            UpstreamTlsParams::External(params) => Some(CheckTls::Verified(Box::new(params))),
+            UpstreamTlsParams::Disabled => Some(CheckTls::Disabled),
+            UpstreamTlsParams::Mesh | UpstreamTlsParams::Workload(_) => {
+                error(codes::CHOICE, node.span, "a health check has no mutual TLS of the mesh of its own")
+                    .help("delete `tls`: the check then uses that of the service")
+                    .fail(report)
+            }
+        }
+    },
+    show: |tls| match tls {
+        CheckTls::Disabled => "none".into(),
+        CheckTls::Unverified => "unverified".into(),
+        CheckTls::Verified(params) => show(&UpstreamTlsParams::External((**params).clone())),
+    },
+};
 
 keys! {
     static UPSTREAM_TLS = "tls", "mode: simple, server_name: api.example.com" {
@@ -108,7 +134,8 @@ fn read(node: &Node, report: &mut Report) -> Option<UpstreamTlsParams> {
     Some(UpstreamTlsParams::External(ExternalTlsParams { server_name, roots, client, min_version }))
 }
 
-/// Sets the DNS name of a service as its expected server name, unless the file sets another one. Several names are an error.
+/// Sets the DNS name of a service as its expected server name, unless the file sets another one. With several names, each
+/// endpoint has its own, so an address among them is an error.
 pub(crate) fn with_default_server_name(
     source: &EndpointSource,
     tls: UpstreamTlsParams,
@@ -125,9 +152,10 @@ pub(crate) fn with_default_server_name(
         _ if params.server_name.is_some() => {}
         [] => {}
         [host] => params.server_name = Some(host.into()),
+        [..] if source.addresses().is_empty() => {}
         [..] => error(codes::MISSING_KEY, service.span_of("tls"), "`server_name` is missing in `tls`")
-            .label("the endpoints have different host names")
-            .help("add `server_name`, with a name that the certificates of all endpoints have")
+            .label("the endpoints have different host names, and some have none")
+            .help("list all endpoints by name, or add `server_name`, with a name that the certificates of all endpoints have")
             .add_to(report),
     }
     UpstreamTlsParams::External(params)

@@ -229,6 +229,12 @@ catalogue! {
         AdminUnrestricted = "admin-unrestricted", Note, [], Counted,
             "every user of this machine can change who may call this service, drain it, and use the keys of all applications",
             "set `admin.restricted: true`, and restart the sidecar; to accept it and end this note, write `false`";
+        /// The outbound listener has an address of the network, `tls`, `proxy_protocol` or `trusted_hops`, so it seems to have
+        /// visitors. Give them an [entry point](entry-points.md#move-visitors-off-the-outbound-listener).
+        VisitorsTrusted = "visitors-trusted", Note, [], Counted,
+            "visitors of the outbound listener reach every route, also shared ones, and choose their timeouts",
+            "give them `listeners.http: [{ name: public, address: … }]`, and their routes `listeners: [public]`; if only your own \
+             programs can connect, write `listeners.outbound.clients: trusted`";
         /// The trace collector [is unavailable or rejects spans](tracing.md#when-the-collector-is-unavailable). The message has the
         /// reason.
         SpanExportFailing = "span-export-failing", Note, [], Counted, "spans do not reach ",
@@ -313,7 +319,7 @@ catalogue! {
         /// Calls fail because one side speaks another protocol than the sidecar expects.
         ProtocolMismatch = "protocol-mismatch", Warning, [Outbound], Logged, "",
             "set `service.protocol` at the sidecars of `SERVICE`, or without them `protocol` at its callers: `protocol: tcp` if it \
-             does not speak HTTP, `http2` if it speaks only that; otherwise check its log";
+             does not speak HTTP, `http2` if it speaks only that; a local port for HTTP belongs under `listeners.http`; otherwise check its log";
         /// Some endpoints of a service are unavailable.
         EndpointsOut = "endpoints-out", Warning, [Outbound], Logged, "", CHECK_ENDPOINT;
         /// At least 5 % of the recent requests to a service failed, or 25 % of the attempts, and at least five.

@@ -107,6 +107,8 @@ observed! {
         lacks_descriptors: bool,
         has_full_listener: bool,
         has_open_admin: bool,
+        /// Whether visitors seem to use the outbound listener.
+        trusts_visitors: bool,
         capture_gap: Option<CaptureGap>,
         /// What test connections have found wrong.
         capture_faults: Vec<Fault>,

@@ -34,7 +34,8 @@ pub(crate) async fn explain(
     let mut request: ExplainRequest =
         serde_json::from_slice(body).map_err(|_| invalid(format!("expected a body like {EXAMPLE}")))?;
     let (from, started, nodes) = (request.from.take(), clock::now(), proved_nodes(sidecar));
-    let question = Outbound { head: Head::parse(request).map_err(invalid)? };
+    let question =
+        Outbound { listener: request.listener.take(), head: Head::parse(request).map_err(invalid)? };
     let callers =
         sidecar.ask(callers(&nodes, from.as_deref())?, &question, token, started.after(ROUND)).await;
     let mut tree = Tree::default();

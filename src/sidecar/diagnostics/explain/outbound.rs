@@ -25,6 +25,9 @@ use outrigger_types::{Direction, shown_path};
 /// What would you do with this request of your application?
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Outbound {
+    /// The entry point at which it arrives instead.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) listener: Option<String>,
     pub(crate) head: Head,
 }
 
@@ -34,6 +37,9 @@ impl Question for Outbound {
 
     async fn answer(&self, sidecar: &Sidecar, role: Role) -> Result<Answer, String> {
         let local = &Local::of(sidecar, role).await?;
+        if let Some(name) = &self.listener {
+            return Ok(at_entry_point(local, name, self.head.to_parts()?));
+        }
         if let Some((host, port)) = self.head.connection() {
             return Ok(connection::outbound(local, &host, port));
         }
@@ -42,6 +48,7 @@ impl Question for Outbound {
             let why = format!("{} has no outbound listener", local.config.directory.local.name);
             answer.end(Outcome::Rejected, format!("rejected: {why}"));
             answer.step("listener", why).problem().at(local.file.place(&["listeners", "outbound"]));
+            hint_at_entry_points(local, &mut answer);
             return Ok(answer);
         }
         match DryRun::new(&local.snapshot, listeners, Direction::Outbound, None, self.head.to_parts()?) {
@@ -56,6 +63,36 @@ impl Question for Outbound {
         }
         Ok(answer)
     }
+}
+
+/// The answer about a request to the entry point `name`.
+fn at_entry_point(local: &Local, name: &str, head: Parts) -> Answer {
+    let (mut answer, listeners) = (Answer::default(), &local.config.listeners);
+    let Some(entry) = listeners.entry_point(name) else {
+        let why = format!("{} has no such listener in `listeners.http`", local.config.directory.local.name);
+        answer.end(Outcome::Rejected, format!("rejected: {why}"));
+        answer.step("listener", why).problem();
+        return answer;
+    };
+    let serves = match &entry.called_host {
+        Some(host) => format!("{name}, the local port of {host}"),
+        None => format!("{name}, which serves only the routes that name it"),
+    };
+    answer.step("listener", serves).at(local.file.place(&["listeners", "http"]));
+    match DryRun::at_entry_point(&local.snapshot, listeners, entry, head) {
+        Ok(request) if matches!(request.route(), Routing::NoRoute | Routing::Outside) => {
+            answer.reject("route", 404, "no route of this listener matches");
+        }
+        Ok(request) => {
+            if let Some(route) = find_route(local, &request, &mut answer) {
+                describe_route(local, &request, &route, &mut answer);
+            }
+        }
+        Err((status, reason)) => {
+            answer.reject("request", status.as_u16(), &format!("the request is invalid ({reason})"));
+        }
+    }
+    answer
 }
 
 /// Returns the route, or says why there is none.
@@ -110,7 +147,14 @@ fn find_route(local: &Local, request: &DryRun<'_>, answer: &mut Answer) -> Optio
     if !local.config.directory.routes.is_empty() {
         answer.step("hint", "`outrigger routes ls` there shows what its routes match");
     }
+    hint_at_entry_points(local, answer);
     None
+}
+
+fn hint_at_entry_points(local: &Local, answer: &mut Answer) {
+    if !local.config.listeners.http.is_empty() {
+        answer.step("hint", "with `--listener NAME`, the request arrives at a listener of `listeners.http`");
+    }
 }
 
 /// Describes a request without a route, which goes to the address in its URL.

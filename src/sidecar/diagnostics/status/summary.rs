@@ -77,6 +77,11 @@ fn listeners(running: &Running) -> ListenerAddresses {
     ListenerAddresses {
         inbound: running.inbound.map(|address| address.to_string()),
         outbound: running.outbound.map(|address| address.to_string()),
+        http: running
+            .http
+            .iter()
+            .map(|(name, address, _)| (name.to_string(), address.to_string()))
+            .collect_map(),
         tcp: running.tcp.iter().map(|(name, address)| (name.to_string(), address.to_string())).collect_map(),
         admin: running.bundle.admin.address.to_string(),
     }

@@ -280,6 +280,9 @@ impl Scope<'_, '_> {
     /// A route may only take the requests for ports of the namespace, and send them to its services. Other hosts could be
     /// anybody's: `example.com` does not belong to the namespace `com`.
     fn check_route(&self, route: &Value) -> Result<(), String> {
+        if route.get("listeners").is_some() {
+            return Err("`listeners` would publish the route outside of the namespace".to_owned());
+        }
         let hosts = items(&route["match"]["hosts"]);
         if hosts.is_empty() {
             return Err("`match.hosts` is missing".to_owned());

@@ -11,9 +11,12 @@ use std::{
 };
 
 use super::Sweeper;
-use crate::{context::Worker, message::framing::ConnState};
+use crate::{
+    context::{Worker, entry_point::ClientGroup},
+    message::framing::ConnState,
+};
 use outrigger_net::descriptors;
-use outrigger_types::{Direction, Mono};
+use outrigger_types::Mono;
 
 /// A client that has paused for less than this probably sends its next request right now, and would lose it.
 const MIN_IDLE: Duration = Duration::from_secs(1);
@@ -31,34 +34,34 @@ type Candidates = Vec<(Mono, Weak<ConnState>)>;
 /// What a worker needs to make room.
 #[derive(Default)]
 pub(super) struct Room {
-    /// By side. Collected when they are needed, at most once in a tick.
-    candidates: RefCell<Option<[Candidates; 2]>>,
+    /// By group. Collected when they are needed, at most once in a tick.
+    candidates: RefCell<Option<[Candidates; 3]>>,
     /// The last value of [`descriptors::shortages`].
     shortages: Cell<u64>,
     /// Connections in their PROXY header or TLS handshake. Their state serves only to close them.
-    arriving: RefCell<Vec<(Direction, Weak<ConnState>)>>,
+    arriving: RefCell<Vec<(ClientGroup, Weak<ConnState>)>>,
 }
 
 impl Room {
-    /// Forgets the connections that have arrived. Returns, by side, since when the oldest of the others counts as idle.
-    pub(super) fn oldest_arriving(&self) -> [Option<Mono>; 2] {
+    /// Forgets the connections that have arrived. Returns, by group, since when the oldest of the others counts as idle.
+    pub(super) fn oldest_arriving(&self) -> [Option<Mono>; 3] {
         let mut arriving = self.arriving.borrow_mut();
         arriving.retain(|(_, state)| state.strong_count() > 0);
-        Direction::ALL.map(|side| {
+        ClientGroup::ALL.map(|group| {
             arriving
                 .iter()
-                .filter(|(its, _)| *its == side)
+                .filter(|(its, _)| *its == group)
                 .find_map(|(_, state)| state.upgrade()?.idle_since())
         })
     }
 }
 
 impl Sweeper {
-    /// Runs `step`, which waits for a new client on `side`. Returns `None` if the client is slow and must make room.
+    /// Runs `step`, which waits for a new client of `group`. Returns `None` if the client is slow and must make room.
     pub(crate) async fn while_arriving<T>(
         &self,
         worker: &Worker,
-        side: Direction,
+        group: ClientGroup,
         step: impl Future<Output = Option<T>>,
     ) -> Option<T> {
         let (mut step, mut state) = (pin!(step), None);
@@ -68,7 +71,7 @@ impl Sweeper {
             }
             let state = state.get_or_insert_with(|| {
                 let state = ConnState::new(Rc::clone(&worker.clock));
-                self.room.arriving.borrow_mut().push((side, Rc::downgrade(&state)));
+                self.room.arriving.borrow_mut().push((group, Rc::downgrade(&state)));
                 state
             });
             state.poll_expired(cx).map(|()| None)
@@ -76,12 +79,12 @@ impl Sweeper {
         .await
     }
 
-    /// Closes one idle connection on `side`, whose listener is full. Returns false if there is none.
-    pub(crate) fn make_room_on(&self, worker: &Worker, side: Direction) -> bool {
-        let has_closed = self.close_longest_idle(&[side], MIN_IDLE, worker.clock.get());
+    /// Closes one idle connection of `group`, whose listener is full. Returns false if there is none.
+    pub(crate) fn make_room_on(&self, worker: &Worker, group: ClientGroup) -> bool {
+        let has_closed = self.close_longest_idle(&[group], MIN_IDLE, worker.clock.get());
         let candidates = self.room.candidates.borrow();
-        let next = candidates.as_ref().and_then(|all| all[side as usize].last()).map(|(since, _)| *since);
-        worker.pressure.set_idle_since(worker.index, side, next);
+        let next = candidates.as_ref().and_then(|all| all[group as usize].last()).map(|(since, _)| *since);
+        worker.pressure.set_idle_since(worker.index, group as usize, next);
         has_closed
     }
 
@@ -91,7 +94,7 @@ impl Sweeper {
         let open = self.connections.borrow().len() + self.room.arriving.borrow().len();
         let portion = (open / PORTION_DIVISOR).max(MIN_PORTION);
         let close = |min_idle| {
-            (0..portion).take_while(|_| self.close_longest_idle(&Direction::ALL, min_idle, now)).count()
+            (0..portion).take_while(|_| self.close_longest_idle(&ClientGroup::ALL, min_idle, now)).count()
         };
         let shortages = descriptors::shortages();
         if self.room.shortages.replace(shortages) != shortages {
@@ -105,15 +108,16 @@ impl Sweeper {
         }
     }
 
-    /// Returns false if no connection on `sides` has been idle for `min_idle`.
-    fn close_longest_idle(&self, sides: &[Direction], min_idle: Duration, now: Mono) -> bool {
+    /// Returns false if no connection of `groups` has been idle for `min_idle`.
+    fn close_longest_idle(&self, groups: &[ClientGroup], min_idle: Duration, now: Mono) -> bool {
         let mut candidates = self.room.candidates.borrow_mut();
-        let candidates = candidates.get_or_insert_with(|| Direction::ALL.map(|side| self.candidates(side)));
+        let candidates =
+            candidates.get_or_insert_with(|| ClientGroup::ALL.map(|group| self.candidates(group)));
         loop {
-            let last = |side: &Direction| Some((candidates[*side as usize].last()?.0, *side as usize));
+            let last = |group: &ClientGroup| Some((candidates[*group as usize].last()?.0, *group as usize));
             let longest =
-                sides.iter().filter_map(last).min().filter(|(since, _)| now.since(*since) >= min_idle);
-            let Some((since, state)) = longest.and_then(|(_, side)| candidates[side].pop()) else {
+                groups.iter().filter_map(last).min().filter(|(since, _)| now.since(*since) >= min_idle);
+            let Some((since, state)) = longest.and_then(|(_, group)| candidates[group].pop()) else {
                 return false;
             };
             // It may have been used since it became a candidate.
@@ -124,13 +128,13 @@ impl Sweeper {
         }
     }
 
-    fn candidates(&self, side: Direction) -> Candidates {
+    fn candidates(&self, group: ClientGroup) -> Candidates {
         let (connections, arriving) = (self.connections.borrow(), self.room.arriving.borrow());
-        let served = connections.iter().map(|watched| (watched.side, &watched.state));
+        let served = connections.iter().map(|watched| (watched.group, &watched.state));
         let mut idle: Candidates = served
-            .chain(arriving.iter().map(|(side, state)| (*side, state)))
+            .chain(arriving.iter().map(|(group, state)| (*group, state)))
             .rev()
-            .filter(|(its, _)| *its == side)
+            .filter(|(its, _)| *its == group)
             .filter_map(|(_, state)| Some((state.upgrade()?.idle_since()?, Weak::clone(state))))
             .collect();
         // Stable, so that of those from the same tick the oldest connection is last.

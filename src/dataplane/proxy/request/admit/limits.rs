@@ -42,8 +42,9 @@ pub(super) fn admit_to_sidecar(request: &mut ClientRequest) -> Result<(), Reason
     let downstream = &request.record.downstream;
     let pressure = &downstream.worker.pressure;
     pressure.check(&downstream.state, request.info.priority).map_err(overloaded)?;
+    let load = downstream.worker.load(downstream.side, downstream.entry.as_deref());
     request.record.admitted._listener =
-        pressure.try_acquire(downstream.side, downstream.limits.max_requests).map_err(overloaded)?;
+        load.try_acquire(downstream.limits.max_requests).map_err(overloaded)?;
     Ok(())
 }
 

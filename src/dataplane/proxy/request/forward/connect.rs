@@ -160,6 +160,7 @@ async fn outside_destination(
 fn carries_requests(downstream: &Downstream, head: &Parts, snapshot: &MeshSnapshot) -> bool {
     head.version != Version::HTTP_2
         && downstream.intercepted.is_none()
+        && downstream.entry.is_none()
         && head
             .uri
             .authority()
@@ -238,7 +239,8 @@ fn with_close(mut reason: Reason) -> Reason {
 /// Returns the index of the route for the requested host.
 fn written_route(downstream: &Downstream, head: &Parts, snapshot: &MeshSnapshot) -> Option<usize> {
     let authority = head.uri.authority()?;
-    if downstream.side == Direction::Inbound {
+    // A local port is for one service.
+    if downstream.side == Direction::Inbound || (downstream.entry.is_some() && !downstream.has_own_routes()) {
         return None;
     }
     let view = RequestView {
@@ -249,7 +251,7 @@ fn written_route(downstream: &Downstream, head: &Parts, snapshot: &MeshSnapshot)
         headers: &head.headers,
         upgrade: None,
     };
-    snapshot.table.find(&view)
+    downstream.client().table(snapshot)?.find(&view)
 }
 
 /// Returns the route for the requested host and its destination, if that is a TCP service.

@@ -119,13 +119,20 @@ fn describe(
 ) -> IdempotentRequest {
     let ClientRequest { head, info, record, .. } = request;
     let downstream = &record.downstream;
-    let host = || normalise_authority(&String::from_utf8_lossy(info.authority.as_bytes()));
+    // All services with a local port may be called by the same host.
+    let called = downstream.entry.as_ref().and_then(|entry| entry.params.called_host.as_deref());
+    let sent = String::from_utf8_lossy(info.authority.as_bytes());
+    let host = || normalise_authority(called.unwrap_or(&sent));
     IdempotentRequest {
         key,
         service: Arc::clone(&downstream.worker.snapshot.load().inbound.cluster.params.name),
         host: (downstream.side == Direction::Outbound).then(host),
         called: host().split(['.', ':']).next().unwrap_or_default().to_owned(),
-        caller: downstream.caller.as_ref().map(|caller| caller.name().to_owned()),
+        caller: match &downstream.caller {
+            Some(caller) => Some(caller.name().to_owned()),
+            // Apart from the keys of the application. No service has such a name.
+            None => downstream.has_own_routes().then(|| "(visitors)".to_owned()),
+        },
         verified: record.verified.as_ref().map(|verified| Arc::clone(&verified.claims)),
         request_id: String::from_utf8_lossy(record.request_id().unwrap_or_default()).into_owned(),
         method: head.method.clone(),

@@ -184,6 +184,7 @@ fn into_upstream(
         slot: None,
         body,
         authority: info.authority,
+        endpoint_host: None,
         head,
     };
     (outgoing, record)

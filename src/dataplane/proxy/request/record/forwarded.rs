@@ -41,7 +41,7 @@ impl ClientOrigin {
     #[inline]
     pub(crate) fn of(downstream: &Downstream, headers: &HeaderMap) -> Self {
         let connection = Self { ip: downstream.peer.ip(), is_https: downstream.is_https() };
-        match downstream.limits.trusted_hops(downstream.side) {
+        match downstream.trusted_hops() {
             None | Some(0) => connection,
             Some(hops) => connection.behind(headers, hops),
         }
@@ -64,7 +64,7 @@ impl ClientOrigin {
 
 /// Returns the host that the client has asked for. `host` is that of the request.
 pub(crate) fn client_host(downstream: &Downstream, headers: &HeaderMap, host: &HeaderValue) -> HeaderValue {
-    host_behind(headers, host, downstream.limits.trusted_hops(downstream.side).unwrap_or(0))
+    host_behind(headers, host, downstream.trusted_hops().unwrap_or(0))
 }
 
 fn host_behind(headers: &HeaderMap, host: &HeaderValue, hops: usize) -> HeaderValue {
@@ -95,7 +95,7 @@ fn parse_address(entry: &[u8]) -> Option<IpAddr> {
 /// For redirected connections: adds the address that the application would see without the redirection. Existing
 /// entries are kept and this one is added last, unless a caller of the mesh has already set the header.
 pub(crate) fn set_for_redirected(downstream: &Downstream, headers: &mut HeaderMap) {
-    let is_edge = downstream.limits.trusted_hops(downstream.side).is_some();
+    let is_edge = downstream.trusted_hops().is_some();
     if downstream.side == Direction::Outbound
         || !downstream.limits.transparent
         || is_edge
@@ -146,6 +146,13 @@ pub(crate) fn set_headers(
         if let Some(value) = value {
             let _ = headers.try_insert(name, value);
         }
+    }
+}
+
+/// Names the scheme of a client that has connected directly, unless [`set_headers`] has found TLS.
+pub(crate) fn set_plaintext_unless_known(headers: &mut HeaderMap) {
+    if !headers.contains_key(PROTO) {
+        let _ = headers.try_insert(PROTO, HeaderValue::from_static("http"));
     }
 }
 

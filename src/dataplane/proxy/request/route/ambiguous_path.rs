@@ -47,7 +47,9 @@ fn is_read(snapshot: &MeshSnapshot, client: &Client<'_>, head: &Parts, info: &Re
         Direction::Outbound => {
             let sent = view(head, info);
             client.intercepted.is_none_or(Intercepted::is_routed)
-                && snapshot.table.reads_path_for(routed_view(snapshot, client, sent, info).host, &sent)
+                && client.table(snapshot).is_some_and(|table| {
+                    table.reads_path_for(routed_view(snapshot, client, sent, info).host, &sent)
+                })
         }
     }
 }

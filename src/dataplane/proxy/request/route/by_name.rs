@@ -86,6 +86,10 @@ pub(crate) fn outbound_route(
         return snapshot.route(index).map(Arc::clone);
     }
     let named = Named::find(snapshot, client, authority(info));
+    if client.entry.is_some() {
+        // No way leads from an entry point out of the mesh.
+        return snapshot.route(named.service()?.route?).map(Arc::clone);
+    }
     match (named.service(), client.intercepted) {
         (Some(service), _) => snapshot.route(service.route?).map(Arc::clone),
         (None, Some(_)) if named.is_in_mesh() => None,
@@ -104,7 +108,7 @@ pub(crate) fn route_on(
 ) -> Option<Arc<Route>> {
     let client = downstream.client();
     let route = outbound_route(snapshot, &client, head, info);
-    if snapshot.kubernetes.as_ref().is_none_or(|services| services.is_empty()) {
+    if snapshot.kubernetes.as_ref().is_none_or(|services| services.is_empty()) || client.entry.is_some() {
         return route;
     }
     let host = if client.intercepted.is_some() { "" } else { authority(info) };
@@ -133,7 +137,7 @@ pub(crate) fn written_route(
     let is_routed = client.intercepted.is_none_or(Intercepted::is_routed);
     let sent = view(head, info);
     is_routed
-        .then(|| snapshot.table.find_for(routed_view(snapshot, client, sent, info).host, &sent))
+        .then(|| client.table(snapshot)?.find_for(routed_view(snapshot, client, sent, info).host, &sent))
         .flatten()
 }
 
@@ -145,6 +149,13 @@ pub(crate) fn routed_view<'a>(
     mut view: RequestView<'a>,
     info: &'a RequestInfo,
 ) -> RequestView<'a> {
+    if let Some(entry) = client.entry {
+        if let Some(host) = &entry.called_host {
+            view.host =
+                host.strip_suffix(MESH_DOMAIN).filter(|name| snapshot.table.has_host(name)).unwrap_or(host);
+        }
+        return view;
+    }
     if snapshot.kubernetes.as_ref().is_some_and(|services| !services.is_empty())
         && let Some(port) = service_port(snapshot, client, authority(info))
         && snapshot.table.has_host(port.name)
@@ -167,10 +178,13 @@ fn short_name<'a>(virtual_host: &'a str, sent: &str) -> Option<&'a str> {
     virtual_host.strip_suffix(MESH_DOMAIN).filter(|name| *name == normalise_host(sent))
 }
 
-/// The host whose virtual address the client has connected to. It has chosen that service, whatever its requests say: a
+/// The host whose virtual address or local port the client has connected to. It has chosen that service, whatever its requests say: a
 /// reverse proxy passes on the host of its own clients.
 fn virtual_host<'a>(client: &Client<'a>) -> Option<&'a str> {
-    client.intercepted?.host.as_deref()
+    match client.entry {
+        Some(entry) => entry.called_host.as_deref(),
+        None => client.intercepted?.host.as_deref(),
+    }
 }
 
 /// The port of a Kubernetes Service that a request is for. A redirected client has chosen it by its address, whatever
@@ -180,7 +194,8 @@ fn service_port<'s>(
     client: &Client<'_>,
     authority: &str,
 ) -> Option<ServicePort<'s>> {
-    let services = snapshot.kubernetes.as_deref().filter(|all| !all.is_empty() && is_application(client))?;
+    let may_choose = || client.entry.is_none() && is_application(client);
+    let services = snapshot.kubernetes.as_deref().filter(|all| !all.is_empty() && may_choose())?;
     if let Some(intercepted) = client.intercepted {
         return match (&intercepted.host, &intercepted.service_port) {
             (Some(host), _) => services.behind(host, intercepted.destination.port()),
@@ -208,6 +223,7 @@ fn service_port<'s>(
 /// Whether the client runs beside this sidecar. One from elsewhere, as at an edge, reaches only what routes expose.
 fn is_application(client: &Client<'_>) -> bool {
     client.side == Direction::Outbound
+        && client.entry.is_none_or(|entry| !entry.has_own_routes())
         && match client.intercepted {
             Some(intercepted) => intercepted.is_routed(),
             None => client.ip.to_canonical().is_loopback(),

@@ -6,7 +6,7 @@ pub(crate) mod called_port;
 mod discovery;
 pub(super) mod egress;
 pub(super) mod outside;
-mod passed_on;
+pub(super) mod passed_on;
 
 use std::sync::Arc;
 
@@ -153,7 +153,11 @@ fn sample_request(snapshot: &MeshSnapshot, request: &ClientRequest) {
     let Downstream { worker, intercepted, side, .. } = &*request.record.downstream;
     // Other requests go to their original destination, whatever the routes are.
     let is_routed = *side == Direction::Outbound && intercepted.as_ref().is_none_or(Intercepted::is_routed);
-    if is_routed && worker.recorder.should_sample(request.record.started) {
+    // The samples are replayed with the routes of the outbound listener.
+    if is_routed
+        && !request.record.downstream.has_own_routes()
+        && worker.recorder.should_sample(request.record.started)
+    {
         let is_passthrough = intercepted.is_some()
             && snapshot.passthrough.as_ref().is_some_and(|passthrough| passthrough.outbound.allowed);
         let sent = view(&request.head, &request.info);

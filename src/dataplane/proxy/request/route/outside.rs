@@ -68,7 +68,8 @@ async fn addresses(
     let is_pod = snapshot.names.as_ref().is_some_and(|names| names.namespace.is_some());
     let may_pass =
         snapshot.passthrough.as_ref().is_some_and(|known| known.outbound.allowed || known.egress.is_some());
-    let is_proxy = downstream.intercepted.is_none() && !matches!(named, Named::Disabled);
+    let is_proxy =
+        downstream.intercepted.is_none() && downstream.entry.is_none() && !matches!(named, Named::Disabled);
     let host = host_without_port(authority);
     // Without the Services, a request for a pod of the mesh would leave in plaintext.
     if !(is_pod && may_pass && is_proxy)

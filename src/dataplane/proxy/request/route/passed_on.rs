@@ -36,7 +36,9 @@ pub(super) fn is_passed_on(snapshot: &MeshSnapshot, request: &ClientRequest) -> 
                 || (snapshot.names.is_some() && downstream.peer.ip().is_loopback()))
             && request.head.headers.contains_key(FORWARDED_FOR)
     };
-    downstream.side == Direction::Outbound && (request.info.names_caller || has_own_mark())
+    downstream.side == Direction::Outbound
+        && (request.info.names_caller || has_own_mark())
+        && !downstream.has_own_routes()
 }
 
 /// Whether a redirected request is for the address that was `called`, although its host has `route`.
@@ -103,6 +105,21 @@ pub(super) fn count_round(
         );
     });
     Err(Reason::new(StatusCode::LOOP_DETECTED, Flag::BadRequest, "proxy_loop_detected", "loop"))
+}
+
+/// Removes the rounds that a visitor claims. They would have a later sidecar reject the request as a loop.
+pub(crate) fn forget_rounds(headers: &mut HeaderMap) {
+    let is_ours = |entry: &&[u8]| entry.starts_with(b"outrigger;");
+    let lines = headers.get_all(CDN_LOOP).into_iter();
+    let entries = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii);
+    let (ours, others): (Vec<_>, Vec<_>) = entries.partition(is_ours);
+    if ours.is_empty() {
+        return;
+    }
+    match HeaderValue::try_from(others.join(&b", "[..])).ok().filter(|list| !list.is_empty()) {
+        Some(list) => headers.insert(CDN_LOOP, list),
+        None => headers.remove(CDN_LOOP),
+    };
 }
 
 /// Returns false if `service` has had all its rounds.

@@ -5,6 +5,7 @@ mod ejector;
 mod grpc;
 mod http;
 mod other_port;
+mod own_tls;
 mod runner;
 mod schedule;
 
@@ -59,6 +60,9 @@ pub enum CheckFailure {
     /// The TLS handshake failed.
     #[error("TLS handshake failed: {0}")]
     Tls(#[source] tls::TlsError),
+    /// The files of `health_check.tls` cannot be used.
+    #[error("cannot set up TLS: {0}")]
+    TlsSettings(String),
     /// The sidecar of the endpoint has not connected the check.
     #[error("its sidecar says: {0}")]
     NotForwarded(&'static str),

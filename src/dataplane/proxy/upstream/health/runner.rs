@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use rustc_hash::FxHashMap;
 use tokio::{sync::watch, task::AbortHandle};
 
-use super::{CheckFailure, Schedule, check_once, other_port};
+use super::{CheckFailure, Schedule, check_once, other_port, own_tls};
 use crate::upstream::pool;
 use outrigger_policy::{
     health::{CheckResult, HealthState, Thresholds, Transition},
@@ -138,7 +138,7 @@ fn reconcile<'a>(
 ) {
     let mut updated = FxHashMap::default();
     for cluster in clusters {
-        let fingerprint = format!(
+        let of_service = format!(
             "{:?}",
             (&cluster.params.health_check, cluster.params.protocol, cluster.params.only_healthy)
         );
@@ -149,6 +149,7 @@ fn reconcile<'a>(
                 continue;
             };
             let id = endpoint.live.id();
+            let fingerprint = format!("{of_service} {:?}", (&endpoint.host, endpoint.check_port));
             let existing = running.remove(&id).filter(|check| check.fingerprint == fingerprint);
             let check = existing.unwrap_or_else(|| {
                 let schedule = match cluster.params.only_healthy || endpoint.live.awaits_check() {
@@ -164,7 +165,7 @@ fn reconcile<'a>(
                     rng.fork(),
                 );
                 let task = tokio::spawn(work).abort_handle();
-                Check { fingerprint: fingerprint.clone(), cluster: sender, task }
+                Check { fingerprint, cluster: sender, task }
             });
             check.cluster.send_replace(Arc::clone(cluster));
             updated.insert(id, check);
@@ -177,14 +178,16 @@ fn reconcile<'a>(
 
 async fn check_address(
     cluster: &Cluster,
-    address: &EndpointAddress,
+    (endpoint, address): (&Endpoint, &EndpointAddress),
     params: &HealthCheckParams,
 ) -> Result<(), CheckFailure> {
-    let service = &cluster.params.name;
+    let host = cluster.host_of(endpoint);
+    let service = host.as_deref().unwrap_or(&cluster.params.name);
     let HealthCheckParams { ref kind, port, timeout, .. } = *params;
-    match port {
-        Some(port) => other_port::check(kind, service, (address, port), &cluster.tls, timeout).await,
-        None => check_once(kind, cluster.params.protocol, service, address, &cluster.tls, timeout).await,
+    let tls = own_tls::of_check(params, cluster, endpoint).await?;
+    match endpoint.check_port.or(port) {
+        Some(port) => other_port::check(kind, service, (address, port), &tls, timeout).await,
+        None => check_once(kind, cluster.params.protocol, service, address, &tls, timeout).await,
     }
 }
 
@@ -216,11 +219,11 @@ async fn check_loop(
             }
             None => None,
         };
-        let mut checked = check_address(&current, &endpoint.address, &params).await;
+        let mut checked = check_address(&current, (&endpoint, &endpoint.address), &params).await;
         drop(room);
         if let Err(CheckFailure::Connect(_)) = checked
             && let Some(alternate) = alternate_of(&current, &endpoint.address)
-            && check_address(&current, alternate, &params).await.is_ok()
+            && check_address(&current, (&endpoint, alternate), &params).await.is_ok()
         {
             checked = Ok(());
         }

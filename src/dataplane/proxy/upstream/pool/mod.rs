@@ -310,7 +310,7 @@ pub(crate) fn handshake_metrics(registry: &Arc<Registry>, direction: Direction) 
 
 /// Connections of one worker to one endpoint.
 pub(crate) struct EndpointPool {
-    endpoint: RefCell<Arc<Endpoint>>,
+    pub(super) endpoint: RefCell<Arc<Endpoint>>,
     metrics: Arc<ClusterMetrics>,
     /// Keeps the entry in [`Quotas`].
     _quotas: Arc<EndpointQuotas>,
@@ -479,7 +479,7 @@ impl EndpointPool {
         {
             return send_header(header, stream, limit).await.map_err(ProxyError::dial);
         }
-        let stream_tls;
+        let (stream_tls, host_tls);
         let peer = cluster.tls.peer(&endpoint.address);
         let target = match (peer, &cluster.tls) {
             (Some(peer), _) if alpn == Alpn::Bytes => {
@@ -488,7 +488,10 @@ impl EndpointPool {
             }
             (Some(peer), _) | (None, UpstreamTls::Mesh(peer)) => Some(TlsTarget::Peer(peer)),
             (None, UpstreamTls::None | UpstreamTls::Onward(_) | UpstreamTls::Pods(_)) => None,
-            (None, UpstreamTls::External(external)) => Some(TlsTarget::External(external)),
+            (None, UpstreamTls::External(external)) => {
+                host_tls = external.to_host(endpoint.host.as_deref());
+                Some(TlsTarget::External(&host_tls))
+            }
             (None, UpstreamTls::Unusable) => return Err(ProxyError::no_identity()),
         };
         let started = clock::now();

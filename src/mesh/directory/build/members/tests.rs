@@ -28,6 +28,7 @@ pub(crate) fn cluster(name: &str, source: EndpointSource, tls: UpstreamTlsParams
         protocol: Protocol::Auto,
         tls,
         send_proxy: None,
+        sends_endpoint_host: false,
         balance: BalanceParams::RoundRobin,
         connect_timeout: second,
         idle_timeout: second,

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 use super::{Discovery, MAX_WEIGHT};
 use crate::{
-    codec::{Codec, Count, DURATION, WAIT, text},
+    codec::{Codec, Count, DURATION, PORT, WAIT, text},
     codes, defaults,
     fields::{AllowMissing, Fields, list},
     form,
@@ -35,6 +35,7 @@ pub(crate) struct Item {
     weight: u32,
     priority: u8,
     tags: Tags,
+    check_port: Option<u16>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -49,6 +50,7 @@ keys! {
         "weight" => weight: Count(1..=MAX_WEIGHT),
         "priority" => priority: Count(0..=MAX_PRIORITY.into()); aliases ["backup"],
         "tags" => tags: TAGS; aliases ["metadata", "labels"],
+        "check_port" => check_port: PORT; aliases ["health_check_port"],
     }
     rest { alternate: _ }
 }
@@ -76,13 +78,24 @@ pub(super) fn source(
     let mut addresses = Vec::new();
     let mut spans = Vec::new();
     let mut names = Vec::new();
-    for (Item { address, alternate, weight, priority, tags }, span) in items(node, report)? {
+    for (Item { address, alternate, weight, priority, tags, check_port }, span) in items(node, report)? {
         match address {
             Target::Address(address) => {
-                addresses.push(EndpointParams { address, alternate, weight, priority, tags, node: None });
+                addresses.push(EndpointParams {
+                    address,
+                    alternate,
+                    weight,
+                    priority,
+                    tags,
+                    node: None,
+                    host: None,
+                    check_port,
+                });
                 spans.push(span);
             }
-            Target::Name(host, port) => names.push(NamedEndpoint { host, port, weight, priority, tags }),
+            Target::Name(host, port) => {
+                names.push(NamedEndpoint { host, port, weight, priority, tags, check_port });
+            }
         }
     }
     if !names.is_empty() {
@@ -93,6 +106,22 @@ pub(super) fn source(
         fields.reject_key("dns_refresh", "if all `endpoints` are addresses", ONLY_FOR_NAMES, report);
     }
     Some((EndpointSource::Static(addresses), spans))
+}
+
+/// Warns about keys that need what the service lacks: a health check, or endpoints with names.
+pub(super) fn check_unused(params: &ClusterParams, fields: &Fields<'_>, report: &mut Report) {
+    let items = fields.get("endpoints").map_or(&[][..], Node::items);
+    if let Some(port) =
+        items.iter().find_map(|item| item.get("check_port")).filter(|_| params.health_check.is_none())
+    {
+        warning(codes::NO_EFFECT, port.span, "`check_port` has no effect without `health_check`")
+            .help("add a check to the service, such as `health_check: { path: /healthz }`")
+            .add_to(report);
+    }
+    if params.sends_endpoint_host && params.source.names().is_empty() {
+        let label = "for one name, set `rewrite.host` in the route";
+        fields.warn_ignored("host_header", "without host names under `endpoints`", label, report);
+    }
 }
 
 /// Warns if the endpoints have different weights that the load balancer cannot heed.
@@ -225,6 +254,7 @@ fn to_items(source: &EndpointSource) -> Vec<Item> {
         weight: endpoint.weight,
         priority: endpoint.priority,
         tags: endpoint.tags.clone(),
+        check_port: endpoint.check_port,
     });
     let names = source.names().iter().map(|endpoint| Item {
         address: Target::Name(Arc::clone(&endpoint.host), endpoint.port),
@@ -232,6 +262,7 @@ fn to_items(source: &EndpointSource) -> Vec<Item> {
         weight: endpoint.weight,
         priority: endpoint.priority,
         tags: endpoint.tags.clone(),
+        check_port: endpoint.check_port,
     });
     addresses.chain(names).collect()
 }
@@ -245,7 +276,7 @@ fn show_item(item: &Item) -> Value {
 
 impl Item {
     fn new(address: Target) -> Self {
-        Self { address, alternate: None, weight: 1, priority: 0, tags: Tags::default() }
+        Self { address, alternate: None, weight: 1, priority: 0, tags: Tags::default(), check_port: None }
     }
 }
 

@@ -204,6 +204,10 @@ an open admin API:
   seen: { process: { has_open_admin: true } }
   is: note admin-unrestricted
 
+visitors at the outbound listener:
+  seen: { process: { trusts_visitors: true } }
+  is: note visitors-trusted
+
 no collector:
   seen: { process: { span_export: { text: the collector } } }
   is: note span-export-failing

@@ -143,6 +143,7 @@ impl<'a> Collector<'a> {
                 && !admin.access.is_restricted
                 && !admin.is_open_on_purpose
                 && admin.access.operator.is_some(),
+            trusts_visitors: running.bundle.listeners.outbound_with_visitors().is_some(),
             capture_gap: self.history.capture_gap,
             // Without the rules, an earlier test says nothing.
             capture_faults: (self.history.tested.report.iter())

@@ -68,6 +68,7 @@ fn only_the_namespace_of_the_servers_may_affect_others() {
         "routes: { a: { match: { hosts: ['*.prod_80'] }, service: api.prod_80 } }",
         "routes: { a: { match: { hosts: [example.prod] }, service: api.prod_80 } }",
         &format!("routes: {{ a: {{ {own}, service: api.test_80 }} }}"),
+        &format!("routes: {{ a: {{ {own}, service: api.prod_80, listeners: [public] }} }}"),
         &format!("routes: {{ a: {{ {own}, split: [{{ service: api.test_80, weight: 1 }}] }} }}"),
         &format!("routes: {{ a: {{ {own}, service: v1.prod_80, mirror: {{ service: billing }} }} }}"),
         &format!("routes: {{ a: {{ {own}, service: v1.prod_80, mirror: [{{ service: billing }}] }} }}"),

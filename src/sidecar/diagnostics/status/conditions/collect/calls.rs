@@ -143,7 +143,11 @@ impl Collector<'_> {
             versions: version_counts(cluster),
             may_be_off: !params.wait_for_instance.is_zero(),
             endpoints: endpoints.collect(),
-            check_port: params.health_check.as_ref().and_then(|check| check.port),
+            check_port: params
+                .health_check
+                .as_ref()
+                .and_then(|check| check.port)
+                .filter(|_| cluster.endpoints.iter().all(|one| one.check_port.is_none())),
             panic_threshold: params.panic_threshold_percent.filter(|_| cluster.live.in_panic()),
             split_route: (traffic.requests.failed > 0).then(|| self.split_route(cluster)).flatten(),
             traffic,
