@@ -41,8 +41,8 @@ text_enum! {
         Revoked = "revoked",
         /// The roots, by one step.
         Rotated = "rotated",
-        /// A backup.
-        Saved = "saved",
+        /// The store, for a backup. The server cannot know what has become of it.
+        Exported = "exported",
         /// The store or the certificate authority.
         Restored = "restored",
     }

@@ -87,7 +87,7 @@ pub(super) async fn snapshot(
     let level = if stale { Level::Eventual } else { Level::Strong };
     let store = require_store(store)?;
     let backup = embedded(&store)?.archive(level).await?;
-    store.on_behalf_of(author).record(Action::Saved, "store", "").await;
+    store.on_behalf_of(author).record(Action::Exported, "store", "").await;
     let mut response = response::content("application/octet-stream", backup.file);
     response.headers_mut().insert(OMITTED_ENTRIES, backup.omitted.into());
     Ok(response)

@@ -20,6 +20,7 @@ use outrigger_process::{
     queries::{live_members, unanswered},
 };
 use outrigger_rt::{clock, files::replace_private};
+use outrigger_store::Store;
 
 /// The members that may lack the record.
 #[derive(Serialize, Deserialize)]
@@ -49,7 +50,12 @@ pub fn deliver_record(directory: &Path) -> io::Result<Vec<Unanswered>> {
 }
 
 /// Answers the requests in `directory`. Never returns.
-pub(crate) async fn answer_requests(directory: PathBuf, signer: Signer, members: Handle) {
+pub(crate) async fn answer_requests(
+    directory: PathBuf,
+    signer: Signer,
+    members: Handle,
+    store: Option<Store>,
+) {
     let [request, report] = [REQUEST, REPORT].map(|name| Arc::new(directory.join(name)));
     loop {
         clock::next_tick(POLL_INTERVAL).await;
@@ -59,8 +65,9 @@ pub(crate) async fn answer_requests(directory: PathBuf, signer: Signer, members:
         }
         let began = clock::wall_ms();
         signer.update().await;
-        let text = serde_json::to_vec(&Report { began, failed: deliver(&signer, &members).await })
-            .unwrap_or_default();
+        let text =
+            serde_json::to_vec(&Report { began, failed: deliver(&signer, &members, store.as_ref()).await })
+                .unwrap_or_default();
         // In this order, so that the command does not ask again.
         let write = move || replace_private(&report, &text).and(fs::remove_file(&*request));
         if let Ok(Err(error)) = outrigger_rt::spawn_blocking(write).await {
@@ -70,7 +77,7 @@ pub(crate) async fn answer_requests(directory: PathBuf, signer: Signer, members:
     }
 }
 
-async fn deliver(signer: &Signer, members: &Handle) -> Vec<Unanswered> {
+async fn deliver(signer: &Signer, members: &Handle, store: Option<&Store>) -> Vec<Unanswered> {
     let (view, end) = (members.view(), clock::now().after(DELIVERY_TIME));
     let exchange = |member: Arc<Member>| async move {
         let limit = end.since(clock::now()).min(EXCHANGE_TIMEOUT);
@@ -84,7 +91,7 @@ async fn deliver(signer: &Signer, members: &Handle) -> Vec<Unanswered> {
     let exchanges: Vec<_> =
         live_members(&view).filter(|one| !view.is_revoked(one)).cloned().map(exchange).collect();
     let results = stream::iter(exchanges).buffer_unordered(MAX_EXCHANGES).collect::<Vec<_>>();
-    let (results, cut_off) = tokio::join!(results, cut_off::members(&view, |_| true));
+    let (results, cut_off) = tokio::join!(results, cut_off::members(&view, store, |_| true));
     let cut_off = cut_off.iter().map(|facts| Unanswered {
         node: facts.node.to_string(),
         service: facts.service.to_string(),

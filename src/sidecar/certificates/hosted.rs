@@ -81,7 +81,12 @@ impl Hosted {
             process.spawn_until(Phase::Stopped, "list of machines", list.follow());
         }
         if let Some(members) = members.clone().filter(|_| replica.is_some()) {
-            let answering = crate::delivery::answer_requests(location.dir.clone(), signer.clone(), members);
+            let answering = crate::delivery::answer_requests(
+                location.dir.clone(),
+                signer.clone(),
+                members,
+                store.cloned(),
+            );
             process.spawn_until(Phase::Stopped, "delivery of revocations", answering);
         }
         let tasks = replica

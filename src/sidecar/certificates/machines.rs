@@ -17,11 +17,12 @@ use super::replica::{Gone, with_authority};
 use outrigger_admin::STORE_TIMEOUT;
 use outrigger_identity::ca::{Authority, Holder, Roll, Version};
 use outrigger_membership::{Handle, Member, MembershipView};
-use outrigger_process::state::ProcessState;
-use outrigger_rt::clock;
-use outrigger_store::{
-    Level, Readable as _, Replicated as _, Role, Scan, Store, StoreError, Transactional as _,
+use outrigger_process::{
+    machine_list::{PREFIX, read},
+    state::ProcessState,
 };
+use outrigger_rt::clock;
+use outrigger_store::{Level, Replicated as _, Role, Store, StoreError, Transactional as _};
 use outrigger_store_core::{
     command::{Lifetime, MAX_OPERATIONS, Operation, Transaction},
     key::Key,
@@ -48,8 +49,9 @@ impl MachineList {
         loop {
             clock::next_tick(CHECK_INTERVAL).await;
             let position = Some((store.id(), store.progress().revision));
+            // Without a quorum, which the absent machines may have taken with them.
             if read_at != position
-                && let Ok(Ok(machines)) = timeout(STORE_TIMEOUT, read(store)).await
+                && let Ok(Ok(machines)) = timeout(STORE_TIMEOUT, read(store, Level::Eventual)).await
             {
                 (stored, read_at) = (machines, position);
             }
@@ -118,22 +120,6 @@ impl MachineList {
     }
 }
 
-/// Needs no quorum, which the absent machines may have taken with them.
-async fn read(store: &Store) -> Result<Machines, StoreError> {
-    let mut scan = Scan { prefix: PREFIX.to_owned(), after: None, limit: PAGE_SIZE };
-    let mut machines = Machines::new();
-    loop {
-        let page = store.scan(&scan, Level::Eventual).await?;
-        machines.extend(page.entries.iter().filter_map(|(key, entry)| {
-            Some((key.as_str().strip_prefix(PREFIX)?.to_owned(), serde_json::from_slice(&entry.value).ok()?))
-        }));
-        scan.after = page.next;
-        if scan.after.is_none() {
-            return Ok(machines);
-        }
-    }
-}
-
 /// Writes as many of the differences as fit into one transaction.
 async fn write(store: &Store, stored: &Machines, wanted: &Machines) -> Result<(), StoreError> {
     let key = |node: &String| Key::new(&format!("{PREFIX}{node}")).ok();
@@ -153,9 +139,5 @@ async fn write(store: &Store, stored: &Machines, wanted: &Machines) -> Result<()
     Ok(())
 }
 
-/// The name of the member follows.
-const PREFIX: &str = "outrigger/machines/";
 /// Shorter than gossip takes to declare a member dead, so that each one is seen while it is live.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The most that the store returns.
-const PAGE_SIZE: usize = 1000;

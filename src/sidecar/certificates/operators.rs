@@ -16,7 +16,7 @@ use outrigger_process::{
     state::ProcessState,
 };
 use outrigger_rt::clock;
-use outrigger_store::events::Action;
+use outrigger_store::{Store, events::Action};
 use outrigger_trust::core::operators::{self, AddedBy, Refused};
 use outrigger_types::operator::{INITIAL_OPERATOR, Operator, OperatorRole};
 
@@ -81,7 +81,7 @@ impl OperatorChanges {
             let (action, detail) = describe(&order.change);
             store.record(action, &format!("operators/{name}"), &detail).await;
         }
-        Ok(self.survey(name, matches!(order.change, OperatorChange::End(_))).await)
+        Ok(self.survey(order.store.as_ref(), name, matches!(order.change, OperatorChange::End(_))).await)
     }
 
     fn has_root_signature(&self, new: &NewOperator) -> bool {
@@ -94,7 +94,7 @@ impl OperatorChanges {
     }
 
     /// Asks the members until each accepts the same keys under `name` as this server, or the time is up.
-    async fn survey(&self, name: &str, is_end: bool) -> OperatorReport {
+    async fn survey(&self, store: Option<&Store>, name: &str, is_end: bool) -> OperatorReport {
         let (bundle, wanted) = (self.state.running().bundle, accepted(&self.state.operators, name));
         let calls = MemberCalls::new(&bundle, self.members.clone(), None);
         let (view, end) = (calls.view(), clock::now().after(SPREAD_TIME));
@@ -121,15 +121,13 @@ impl OperatorChanges {
             .members
             .iter()
             .filter(|one| !one.state.is_live() && !view.is_replaced(one) && !view.is_revoked(one));
-        let cut_off = cut_off::members(&view, |_| true).await;
-        for facts in absent.filter_map(|member| member.facts.as_ref()) {
-            let node = facts.node.to_string();
-            if cut_off.iter().any(|one| Arc::ptr_eq(one, facts)) {
-                report.failed.push(OperatorFailure { node, reason: cut_off::REASON.to_owned() });
-            } else {
-                report.missed.push(node);
-            }
-        }
+        let cut_off = cut_off::members(&view, store, |_| true).await;
+        let failure =
+            |node: &str| OperatorFailure { node: node.to_owned(), reason: cut_off::REASON.to_owned() };
+        report.failed.extend(cut_off.iter().map(|facts| failure(&facts.node)));
+        let stopped =
+            absent.filter_map(|member| member.facts.as_ref()).filter(|facts| !cut_off.contains(facts));
+        report.missed.extend(stopped.map(|facts| facts.node.to_string()));
         [&mut report.done, &mut report.missed, &mut report.older]
             .into_iter()
             .for_each(|names| names.sort_unstable());

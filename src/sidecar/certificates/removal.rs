@@ -22,7 +22,7 @@ use outrigger_identity::{
     ca::{Authority, Leaf, REPLACED, Reason},
     random_bytes,
 };
-use outrigger_membership::{GossipKey, Handle, KeyringError, KeyringReport, RemovedMachine};
+use outrigger_membership::{Facts, GossipKey, Handle, KeyringError, KeyringReport, RemovedMachine};
 use outrigger_process::{cut_off, state::AbsentMachine};
 use outrigger_rt::clock;
 use outrigger_store::{EmbeddedStore, Store, events::Action};
@@ -120,8 +120,10 @@ impl Remover {
         let missed: BTreeSet<String> =
             absent.filter_map(|member| Some(member.facts.as_ref()?.node.to_string())).collect();
         let mut failed = keys.failed.clone();
-        let cut_off =
-            cut_off::members(&view, |facts| keys.failed.iter().all(|(node, _)| *node != facts.node)).await;
+        let is_other = |facts: &Facts| {
+            *facts.node != *target.node && keys.failed.iter().all(|(node, _)| *node != facts.node)
+        };
+        let cut_off = cut_off::members(&view, self.store.as_ref(), is_other).await;
         failed.extend(cut_off.iter().map(|facts| (Arc::clone(&facts.node), cut_off::REASON.to_owned())));
         Ok(RemovalReport {
             removed: true,

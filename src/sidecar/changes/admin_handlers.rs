@@ -195,7 +195,7 @@ impl SharedBackend for Changes {
     }
 
     fn before_restore(self: Arc<Self>) -> ReportFuture<Option<Recollection>> {
-        Box::pin(async move { shared::recollect(&self.state, &self.calls).await })
+        Box::pin(async move { shared::recollect(&self.state, &self.calls, self.store.as_ref()).await })
     }
 
     fn canary_progress(self: Arc<Self>) -> ReportFuture<BTreeMap<String, StepProgress>> {

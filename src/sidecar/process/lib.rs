@@ -6,6 +6,7 @@
 pub mod calls;
 pub mod changes;
 pub mod cut_off;
+pub mod machine_list;
 pub mod queries;
 pub mod records;
 pub mod reload;

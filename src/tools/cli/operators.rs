@@ -169,7 +169,7 @@ fn format_report(report: &OperatorReport, done: &str) -> String {
     let mut lines = vec![format!("{done}; enforced by {}", counted(report.done.len(), "sidecar"))];
     lines.extend(report.failed.iter().map(|one| format!("  {}: {}", one.node, one.reason)));
     if !report.missed.is_empty() {
-        lines.push(format!("not running, and informed when they return: {}", report.missed.join(", ")));
+        lines.push(format!("last seen stopped, and informed when they return: {}", report.missed.join(", ")));
     }
     if !report.older.is_empty() {
         let names = report.older.join(", ");

@@ -278,3 +278,34 @@ async fn a_server_that_does_not_lead_acts_for_an_operator_too() {
     ada.succeed(&other, &["operators", "end", "initial"]).await;
     assert_outcome(&leader.run(&["keyring", "use", "00000000"]).await, 6, "`initial` was ended");
 }
+
+#[tokio::test]
+async fn a_server_that_has_restarted_or_was_restored_still_names_a_member_that_it_cannot_reach() {
+    let (safe, mut server) = (Directory::new(), Machine::init("s1", &[]).await);
+    let cut_off = server.admit(&["web"], "cut-off", &[]).await;
+    let listed =
+        async || (server.run(&["kv", "get", "outrigger/machines/cut-off"]).await.code == 0).then_some(());
+    eventually("the store lists the member", listed).await;
+    Person::added(&server, "ada", ADMIN).await;
+    let backup = safe.0.join("backup").display().to_string();
+    server.succeed(&["raft", "snapshot", "save", &backup]).await;
+
+    cut_off.signal("STOP");
+    server.stop("KILL").await;
+    server.launch().await;
+    assert_outcome(&server.run(&["operators", "end", "ada"]).await, 8, "not enforced by cut-off");
+    assert_outcome(
+        &server.run(&["intentions", "deny", "shop", "--to", "web", "--force"]).await,
+        8,
+        "cut-off",
+    );
+
+    server.stop("KILL").await;
+    fs::remove_dir_all(server.path("")).unwrap();
+    server.succeed(&["raft", "snapshot", "restore", &backup]).await;
+    server.launch().await;
+    assert_outcome(&server.run(&["operators", "end", "ada"]).await, 8, "not enforced by cut-off");
+    let revert = server.run(&["state", "revert", "before-restore"]).await;
+    assert!(revert.code != 0 && revert.text.contains("could not be asked: cut-off"), "{revert:?}");
+    cut_off.signal("CONT");
+}

@@ -144,7 +144,7 @@ def operators(world: World) -> Iterator[object]:
 
 def store(world: World) -> Iterator[object]:
     yield world.change(world.anywhere(), "leader", "changed", "raft", "transfer-leader")
-    yield world.change(world.servers[0], "store", "saved", "raft", "snapshot", "save", world.folder / "backup")
+    yield world.change(world.servers[0], "store", "exported", "raft", "snapshot", "save", world.folder / "backup")
     world.run("ada", world.servers[0], "kv", "put", "outrigger/events/s1", json.dumps([{"action": "removed", "key": "forged"}]))
     kill((stopped := world.servers[2]).child)
     world.change(stopped, lambda said: f"invitations/{token_id(said)}", "added", "invite", "late")

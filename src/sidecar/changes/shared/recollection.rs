@@ -21,12 +21,13 @@ use outrigger_config::RecordKind;
 use outrigger_membership::{MAX_ANSWER, Member};
 use outrigger_process::{
     calls::{CallError, MemberCalls},
+    cut_off,
     queries::{Question, reply},
     records::StoredRecord,
     state::ProcessState,
 };
 use outrigger_rpc::Refusal;
-use outrigger_store::backend::digest;
+use outrigger_store::{Store, backend::digest};
 use outrigger_store_core::key::Revision;
 
 /// Question to a member: its copy from before the restore.
@@ -65,8 +66,27 @@ pub async fn answer(state: &ProcessState, question: &Question) -> Result<Bytes, 
 }
 
 /// Returns `None` if no member has a copy.
-pub async fn recollect(state: &ProcessState, calls: &MemberCalls) -> Result<Option<Recollection>, Problem> {
-    let (witnesses, unanswered) = survey(state, calls).await;
+///
+/// # Errors
+/// If only members that cannot be asked may have one, or the copy cannot be fetched.
+pub async fn recollect(
+    state: &ProcessState,
+    calls: &MemberCalls,
+    store: Option<&Store>,
+) -> Result<Option<Recollection>, Problem> {
+    let (witnesses, mut unanswered) = survey(state, calls).await;
+    let unseen = cut_off::unseen(&calls.view(), store).await;
+    unanswered.extend(unseen.iter().flatten().map(|(_, facts)| facts.node.to_string()));
+    unanswered.sort();
+    // This sidecar is usually the restored server, whose copy is that of the backup.
+    if !unanswered.is_empty() && witnesses.iter().all(|one| one.member.is_none()) {
+        let detail = format!(
+            "nothing was changed: no other member has reported what it knew, and these could not be asked: {}; repeat the command when \
+             `outrigger state sidecars` lists them",
+            unanswered.join(", ")
+        );
+        return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, detail));
+    }
     let Some(mut found) = choose(&witnesses) else { return Ok(None) };
     found.witnesses.unanswered = unanswered;
     for witness in
@@ -105,7 +125,6 @@ async fn survey(state: &ProcessState, calls: &MemberCalls) -> (Vec<Witness>, Vec
         }
     }
     witnesses.sort_by(|one, other| one.node.cmp(&other.node));
-    unanswered.sort();
     (witnesses, unanswered)
 }
 
@@ -123,7 +142,7 @@ fn choose(witnesses: &[Witness]) -> Option<Recollection> {
     let names = |list: &[&Witness]| list.iter().map(|one| one.node.clone()).collect();
     let witnesses = BeforeRestore {
         known_by: names(&agreeing),
-        differing: names(&differing),
+        differing: differing.iter().filter(|one| one.member.is_some()).map(|one| one.node.clone()).collect(),
         ..BeforeRestore::default()
     };
     Some(Recollection { revision: newest.revision, entries: Texts::new(), witnesses, doubt })

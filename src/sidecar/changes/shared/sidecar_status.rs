@@ -197,7 +197,8 @@ pub async fn query_all(
         }
     };
     let queries: Vec<_> = asked.into_iter().map(query_member).collect();
-    let cut_off = cut_off::members(&view, |facts| access(facts) == Some(true));
+    let cut_off =
+        cut_off::members(&view, store.filter(|_| is_for_change), |facts| access(facts) == Some(true));
     let (own, mut items, cut_off) = tokio::join!(wait_for_status(state, request), join_all(queries), cut_off);
     items.extend(cut_off.iter().map(|facts| {
         let silence = Err(CallError::Failed(cut_off::REASON.to_owned()));

@@ -67,7 +67,7 @@ fn follow(QueryArgs { admin, output }: &QueryArgs, mut after: Option<u64>) -> Re
             }
             Err(error) if has_connected && error.is_retryable() => {
                 if !std::mem::replace(&mut is_disconnected, true) {
-                    Failure::from(error).report();
+                    note(format!("warning: waiting for the history: {error}"));
                 }
             }
             Err(error) => return Err(error.into()),
