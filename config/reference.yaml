@@ -841,7 +841,9 @@ telemetry: # Logs, metrics and tracing
   metrics:
     max_series_per_metric: 2000 # The most series of one metric. Further label sets are combined into `__overflow__`.     restart
   tracing:
-    propagation: [tracecontext, b3] # Formats of trace headers to read and write, the preferred one first
+    propagation: [tracecontext, b3] # Formats of trace headers to read. A trace that starts here is written in the first one
+    # With `false`, the sidecar adds no X-Request-Id, and keeps the IDs of other sidecars from its application. Logs still have one
+    request_id: true
     export: # Spans for an OpenTelemetry collector; missing keys are read from the environment variables OTEL_*
       # endpoint: http://10.0.0.5:4317 # The collector, or `none` for no export. Default: OTEL_EXPORTER_OTLP_ENDPOINT, else none
       # protocol: grpc # The protocol of the collector. Default: grpc on port 4317, else http/protobuf
@@ -849,7 +851,9 @@ telemetry: # Logs, metrics and tracing
       # headers: { authorization: "Bearer ${file:/etc/outrigger/otel.token}" }
       # ca_file: /etc/outrigger/otel-ca.pem # Trusted CA certificates for https. Default: the trust store of the system
       # resource: { deployment.environment.name: prod } # Attributes of all spans, in addition to `service.name`. Default: none
-      sample: 100% # The percentage that is exported of the traces that start at this sidecar. Failed requests are always exported
+      # The percentage that is exported of the traces that start at this sidecar. Failed requests are always exported. With `0%`
+      # no trace starts here, and the application decides
+      sample: 100%
       # `true` uses the sampling decision of the incoming trace. With `false`, `sample` applies to all requests
       follow_parent: true
       slow: 1s # Requests that take longer are always exported; `0s` disables this

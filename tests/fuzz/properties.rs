@@ -560,23 +560,20 @@ pub(crate) fn grpc_response(input: &[u8]) {
     assert!(status.is_none_or(|status| !status.message.contains(char::is_control)));
 }
 
-/// Lines `name: value` with trace headers: the headers for the next hop are valid, and the next hop forwards them
-/// unchanged.
+/// Lines `name: value` with trace headers: the next hop finds the trace of this sidecar, and the request has an ID.
 pub(crate) fn trace(input: &[u8]) {
     let formats = [Propagation::TraceContext, Propagation::B3];
     let mut headers = read_fields(input);
     let mut rng = fastrand::Rng::with_seed(1);
-    let id = trace::propagate(&mut headers, &formats, &mut rng);
-    let found = trace::TraceContext::extract(&headers, &formats).map(|context| context.trace_id);
-    if id.is_some() {
-        assert_eq!(found, id, "the headers must carry the propagated trace ID: {headers:?}");
-    }
-    let before = headers.clone();
-    assert_eq!(trace::propagate(&mut headers, &formats, &mut rng), id);
-    assert_eq!(headers, before, "the next hop must not change the trace headers");
-    let generated_id = request_id::ensure(&mut headers, std::time::UNIX_EPOCH, &mut rng);
-    assert!((1..=128).contains(&generated_id.as_bytes().len()));
-    assert_eq!(headers.get_all("x-request-id").iter().count(), 1);
+    let received = trace::TraceContext::extract(&headers, &formats);
+    let rules = trace::SpanRules { sample_rate: 1.0, follows_parent: false, slow: None };
+    let own = trace::SpanContext::extract_or_start(&mut headers, &formats, &rules, &mut rng);
+    assert!(received.is_none_or(|context| context.trace_id == own.trace_id));
+    own.next_hop(own.span_id).write(&mut headers);
+    let found = trace::TraceContext::extract(&headers, &formats).map(|next| (next.trace_id, next.span_id));
+    assert_eq!(found, Some((own.trace_id, own.span_id)), "{headers:?}");
+    let id = request_id::ensure(&mut headers, std::time::UNIX_EPOCH, &mut rng);
+    assert!((1..=128).contains(&id.as_bytes().len()) && headers.contains_key("x-request-id"));
 }
 
 fn read_fields(input: &[u8]) -> HeaderMap {

@@ -24,6 +24,8 @@ pub struct TelemetryParams {
     pub max_series_per_metric: usize,
     /// Trace header formats that are read and written, in order of preference.
     pub propagation: Vec<Propagation>,
+    /// Whether requests are sent on with the ID that a sidecar has given them.
+    pub sends_request_id: bool,
     /// Span export; `None` disables it.
     pub spans: Option<spans::SpanParams>,
 }
@@ -32,7 +34,11 @@ impl TelemetryParams {
     /// Returns the tracing settings of requests.
     pub fn tracing(&self) -> trace::TraceParams {
         let spans = self.spans.as_ref().map(|spans| spans.rules);
-        trace::TraceParams { propagation: self.propagation.clone(), spans }
+        trace::TraceParams {
+            propagation: self.propagation.clone(),
+            spans,
+            sends_request_id: self.sends_request_id,
+        }
     }
 }
 

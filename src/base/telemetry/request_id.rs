@@ -5,6 +5,7 @@ use std::time::SystemTime;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::hex;
+use outrigger_types::Direction;
 
 /// The name of the header.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
@@ -29,23 +30,44 @@ impl RequestId {
             Self::Generated(text) => text,
         }
     }
+
+    /// Returns its bytes if it has the form that sidecars create: a UUID of version 7.
+    pub fn uuid(&self) -> Option<[u8; 16]> {
+        let text: &[u8; 36] = self.as_bytes().try_into().ok()?;
+        let mut digits = [0; 32];
+        let others = text.iter().filter(|byte| **byte != b'-');
+        digits.iter_mut().zip(others).for_each(|(digit, byte)| *digit = *byte);
+        hex::parse(&digits).filter(|_| text[14] == b'7' && [8, 13, 18, 23].iter().all(|at| text[*at] == b'-'))
+    }
 }
 
-/// Ensures that `headers` has exactly one valid ID, and returns it. An ID from the request is kept if it has 1 to 128
-/// visible ASCII characters; otherwise a new UUID of version 7 with the time `now` is created.
+/// Returns the ID of a request: its own, if it has one of 1 to 128 visible ASCII characters. Otherwise creates a UUID of version 7
+/// with the time `now`, and adds it to `headers` unless they have such a field.
 pub fn ensure(headers: &mut HeaderMap, now: SystemTime, rng: &mut fastrand::Rng) -> RequestId {
     let mut all = headers.get_all(REQUEST_ID).iter();
-    let first = all.next().filter(|_| all.next().is_none());
-    if let Some(value) = first.filter(|value| is_valid(value.as_bytes())) {
+    let first = all.next();
+    if let Some(value) = first.filter(|value| all.next().is_none() && is_valid(value.as_bytes())) {
         return RequestId::Received(value.clone());
     }
     let text = uuid_v7(now, rng);
-    match HeaderValue::from_bytes(&text) {
-        Ok(value) => headers.insert(REQUEST_ID, value),
-        // Cannot fail: digits and dashes are visible ASCII.
-        Err(_) => headers.remove(REQUEST_ID),
-    };
+    // Cannot fail: digits and dashes are visible ASCII.
+    if first.is_none()
+        && let Ok(value) = HeaderValue::from_bytes(&text)
+    {
+        headers.insert(REQUEST_ID, value);
+    }
     RequestId::Generated(text)
+}
+
+/// Takes back what [`ensure`] has added. For the application, it also removes an ID with the form that sidecars create.
+pub fn withhold(headers: &mut HeaderMap, id: &RequestId, side: Direction) {
+    let is_of_sidecar = match id {
+        RequestId::Generated(text) => headers.get(REQUEST_ID).is_some_and(|value| value.as_bytes() == text),
+        RequestId::Received(_) => side == Direction::Inbound && id.uuid().is_some(),
+    };
+    if is_of_sidecar {
+        headers.remove(REQUEST_ID);
+    }
 }
 
 fn is_valid(id: &[u8]) -> bool {
@@ -94,16 +116,32 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_or_invalid_id_is_replaced_by_a_generated_one() {
+    fn an_id_that_is_unfit_for_logs_stays_in_the_request() {
         let too_long = [b'x'; 129];
-        let cases: [&[&[u8]]; 7] =
-            [&[], &[b""], &[&too_long], &[b"two words"], &[b"caf\xe9"], &[b"tab\t"], &[b"a", b"b"]];
+        let cases: [&[&[u8]]; 6] =
+            [&[b""], &[&too_long], &[b"two words"], &[b"caf\xe9"], &[b"tab\t"], &[b"a", b"b"]];
         for incoming in cases {
             let (made, headers) = ensured(incoming);
             assert!(matches!(made, RequestId::Generated(_)), "{incoming:?}");
-            assert_eq!(headers.get_all(REQUEST_ID).iter().count(), 1);
-            assert_eq!(headers[REQUEST_ID].as_bytes(), made.as_bytes());
+            assert_eq!(
+                headers.get_all(REQUEST_ID).iter().map(HeaderValue::as_bytes).collect::<Vec<_>>(),
+                incoming
+            );
         }
+    }
+
+    #[test]
+    fn only_the_ids_of_sidecars_are_withheld() {
+        let (made, headers) = ensured(&[]);
+        assert_eq!(headers[REQUEST_ID].as_bytes(), made.as_bytes());
+        let remains = |came: &[&[u8]], side| {
+            let (id, mut headers) = ensured(came);
+            withhold(&mut headers, &id, side);
+            headers.contains_key(REQUEST_ID)
+        };
+        assert!(!remains(&[], Direction::Outbound) && !remains(&[made.as_bytes()], Direction::Inbound));
+        assert!(remains(&[made.as_bytes()], Direction::Outbound));
+        assert!(remains(&[b"4711"], Direction::Inbound) && remains(&[b"two words"], Direction::Inbound));
     }
 
     #[test]

@@ -119,11 +119,7 @@ async fn a_failed_attempt_is_exported_although_the_trace_is_not_sampled() {
         (String::new(), "1".to_owned())
     );
     assert_eq!(good.attribute("http.response.status_code"), "200");
-    let parent = app.requests()[0].field("traceparent").map(str::to_owned);
-    assert!(
-        parent.is_some_and(|parent| parent.ends_with("-00")),
-        "the forwarded traceparent must not be sampled"
-    );
+    assert_eq!(app.requests()[0].field("traceparent"), None, "the application decides about its own traces");
 }
 
 #[tokio::test]
@@ -138,7 +134,11 @@ async fn the_spans_of_a_failed_request_identify_the_failing_hop() {
     let post = "POST /pay HTTP/1.1\r\nhost: shop\r\ncontent-length: 1\r\n\r\nx";
     assert_eq!(send(sidecars[0].outbound(), post).await.status, 502);
     let spans = collector.wait_for_spans(6).await;
-    let ordered = span_chain(&spans);
+    let mut ordered: Vec<_> = spans.iter().collect();
+    let place =
+        |span: &ExportedSpan| ["first", "middle", "last"].iter().position(|name| *name == span.service);
+    ordered.sort_by_key(|span| (place(span), !span.is_server()));
+    assert!(spans.iter().all(|span| span.span.trace_id == spans[0].span.trace_id), "{spans:#?}");
     assert!(ordered.len() == 6 && ordered.iter().all(|span| span.has_failed()), "{ordered:#?}");
     let hops: Vec<_> = [0, 2, 4].map(|index| ordered[index].attribute("outrigger.failure.hop")).to_vec();
     assert_eq!(hops, ["remote_sidecar", "remote_sidecar", "upstream"], "{ordered:#?}");

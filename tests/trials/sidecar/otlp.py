@@ -23,7 +23,7 @@ from harness.recorder import Request, Response, recorder
 from harness.sidecar import Sidecar, base_config
 
 need_packages(("opentelemetry-sdk", "opentelemetry.sdk"), ("opentelemetry-exporter-otlp", "opentelemetry.exporter.otlp.proto.grpc"),
-              ("h2", "h2"), ("cryptography", "cryptography"))
+              ("opentelemetry-propagator-b3", "opentelemetry.propagators.b3"), ("h2", "h2"), ("cryptography", "cryptography"))
 
 import grpc
 import h2.config
@@ -32,9 +32,11 @@ import h2.events
 from harness.certificates import authority
 from google.rpc.status_pb2 import Status
 from opentelemetry import propagate
+from opentelemetry.propagators.b3 import B3MultiFormat
 from opentelemetry.proto.collector.trace.v1 import trace_service_pb2 as messages, trace_service_pb2_grpc as service
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 PROMPT = {"OTEL_BSP_SCHEDULE_DELAY": "100"}
 CONDITION = "span-export-failing"
@@ -105,6 +107,42 @@ def spans_continue_a_trace_of_the_sdk() -> None:
         server, client = collector.request()
         check(int.from_bytes(server.parent_span_id) == caller.get_span_context().span_id, "the SDK's span is the parent")
         check((server.trace_state, client.trace_state) == (state, state), "spans have the trace state", server)
+
+
+def the_application_records_what_it_would_without_a_sidecar() -> None:
+    trace, span, tracer = "1" * 32, "2" * 16, TracerProvider().get_tracer("trial")
+    ids = {"x-b3-traceid": trace, "x-b3-spanid": span}
+    table = [{}, ids, ids | {"x-b3-traceid": trace[16:]}, {"b3": f"{trace}-{span}"}, {"traceparent": "junk"}]
+    for flag in "01":
+        w3c = {"traceparent": f"00-{trace}-{span}-0{flag}"}
+        table += [w3c, ids | {"x-b3-sampled": flag}, {"b3": f"{trace}-{span}-{flag}"}, w3c | {"b3": f"{'3' * 32}-{span}-1"}]
+    table += [{"b3": "0"}, {"x-b3-sampled": "0"}]
+
+    def instrumented(request: Request) -> Response:
+        """Says for each format whether the SDK records a span, and in which trace of the caller."""
+        found = []
+        for propagator in (TraceContextTextMapPropagator(), B3MultiFormat()):
+            own = tracer.start_span("work", propagator.extract({name.lower(): value for name, value in request.headers.items()}))
+            digits = set(f"{own.get_span_context().trace_id:x}")
+            found.append((own.is_recording(), digits if len(digits) == 1 else "new"))
+        return Response(200, {}, repr(found).encode())
+
+    with recorder(instrumented) as (app, _), recorder() as (collector, _):
+        direct = [ask(app, "/", headers=headers)[1] for headers in table]
+        check(len(set(direct)) > 4, "the headers matter to the SDK", direct)
+        for what, config in (("off", base_config(app)), ("0%", exporting(app, endpoint=f"http://{collector}", sample="0%"))):
+            with Sidecar(config) as sidecar:
+                through = [ask(sidecar.outbound, "/", headers=headers)[1] for headers in table]
+            different = [row for row in zip(table, direct, through, strict=True) if row[1] != row[2]]
+            check(not different, f"with the export at {what}, the SDK records the same spans", different)
+
+
+def spans_are_named_by_route_and_service() -> None:
+    with echo_app() as app, collected(app, match={"path_prefix": "/items"}) as (collector, sidecar):
+        ask(sidecar.outbound, "/items/7")
+        server, client = collector.request()
+        check((server.name, attributes(server)["http.route"]) == ("GET /items/*", "/items/*"), "the SERVER span has the route", server)
+        check(client.name == f"GET {attributes(client)['outrigger.service']}", "the CLIENT span has the service", client)
 
 
 def a_client_span_has_the_url_that_was_sent() -> None:
@@ -246,6 +284,7 @@ def the_scheme_is_that_of_the_connection() -> None:
 
 
 CASES = [the_condition_ends_without_traffic, variables_mean_the_same_to_the_sdk, spans_continue_a_trace_of_the_sdk,
+         the_application_records_what_it_would_without_a_sidecar, spans_are_named_by_route_and_service,
          a_client_span_has_the_url_that_was_sent, an_address_has_no_brackets, a_cancelled_request_is_no_error,
          a_grpc_status_has_both_names, a_partial_success_is_reported, the_reason_of_a_400_is_logged,
          a_login_page_is_no_success, retry_after_holds_for_later_batches, the_scheme_is_that_of_the_connection]

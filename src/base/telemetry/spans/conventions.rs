@@ -77,6 +77,8 @@ pub struct ServerSpan<'a> {
     pub request_id: &'a [u8],
     /// The matching route; empty if there is none.
     pub route: &'a str,
+    /// The paths that it matches, such as `/api` and `/*`; `None` if they say nothing about the request.
+    pub route_path: Option<[&'a str; 2]>,
     /// Status of the response; 0 if there was none.
     pub status: u16,
     /// gRPC status, from the headers or trailers.
@@ -166,7 +168,7 @@ impl ServerSpan<'_> {
             flags: remote | u32::from(context.flags()),
             ..Span::default()
         };
-        self.request.write(message);
+        self.request.write(message, self.route_path);
         message.text("network.protocol.version", protocol_version(self.version));
         message.display("client.address", self.client.to_canonical());
         write_status(message, self.request.call, self.status, self.grpc_status);
@@ -213,7 +215,7 @@ impl AttemptSpan<'_> {
             flags: LOCAL_PARENT | u32::from(context.flags()),
             ..Span::default()
         };
-        self.request.write(message);
+        self.request.write(message, None);
         if self.request.call == CallKind::Http {
             let RequestInfo { scheme, host, path, .. } = self.request;
             let host = std::str::from_utf8(host).unwrap_or_default();
@@ -259,26 +261,31 @@ impl QueueSpan<'_> {
             flags: LOCAL_PARENT | u32::from(context.flags()),
             ..Span::default()
         };
-        message.name("queue");
+        message.name(&["queue"]);
         message.text("outrigger.direction", direction.as_str());
         message.text("outrigger.service", service);
     }
 }
 
 impl RequestInfo<'_> {
-    fn write(&self, message: &mut SpanMessage) {
+    fn write(&self, message: &mut SpanMessage, route_path: Option<[&str; 2]>) {
         message.span.trace_state = message.copy(self.trace_state.as_bytes());
         match self.call {
             CallKind::Grpc => {
                 let method = &*shown_path(self.path.strip_prefix('/').unwrap_or(self.path));
-                message.name(method);
+                message.name(&[method]);
                 message.text("rpc.system.name", "grpc");
                 message.text("rpc.method", method);
             }
             CallKind::Http => {
                 let method = known_method(self.method);
-                // Without the path, because span names must have few different values.
-                message.name(method.unwrap_or("HTTP"));
+                // `{method} {target}`, where the target must have few different values.
+                let [target, rest] = route_path.unwrap_or([self.service, ""]);
+                let space = if target.is_empty() { "" } else { " " };
+                message.name(&[method.unwrap_or("HTTP"), space, target, rest]);
+                if route_path.is_some() {
+                    message.text_parts("http.route", &[target, rest]);
+                }
                 message.text("http.request.method", method.unwrap_or("_OTHER"));
                 if method.is_none() {
                     message.text("http.request.method_original", self.method);

@@ -161,9 +161,13 @@ impl SpanMessage {
         self.texts.split().freeze()
     }
 
-    /// Sets the name of the span.
-    pub(super) fn name(&mut self, name: &str) {
-        self.span.name = self.copy(truncate_str(name, MAX_TEXT_LEN).as_bytes());
+    /// Sets the name of the span, from pieces.
+    pub(super) fn name(&mut self, pieces: &[&str]) {
+        let mut name = std::mem::take(&mut self.scratch);
+        name.clear();
+        name.extend(pieces.iter().copied());
+        self.span.name = self.copy(truncate_str(&name, MAX_TEXT_LEN).as_bytes());
+        self.scratch = name;
     }
 
     /// Adds an attribute with a text.

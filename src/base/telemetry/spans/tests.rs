@@ -49,6 +49,7 @@ fn served(exchange: RequestInfo<'_>) -> ServerSpan<'_> {
         source: "",
         request_id: b"id-1",
         route: "all",
+        route_path: None,
         status: 200,
         grpc_status: None,
         flag: Flag::None,
@@ -138,7 +139,7 @@ fn a_request_and_its_attempt_are_read_as_they_were_written() {
     assert!(scope.schema_url.starts_with("https://opentelemetry.io/schemas/"));
 
     let [server, client] = &spans[..] else { panic!("{spans:?}") };
-    assert_eq!((server.name.as_str(), server.kind()), ("GET", SpanKind::Server));
+    assert_eq!((server.name.as_str(), server.kind()), ("GET api", SpanKind::Server));
     assert_eq!(server.trace_id, position.trace_id.bytes());
     assert_eq!(server.parent_span_id, position.parent.unwrap().bytes());
     assert_eq!((server.start_time_unix_nano, server.end_time_unix_nano, server.flags), (1_000, 5_000, 0x301));
@@ -235,7 +236,7 @@ fn client_input_cannot_make_a_span_large() {
     let found =
         attributes(&spans[0].attributes).into_iter().find(|one| one.starts_with("url.path=")).unwrap();
     assert_eq!(found.len(), "url.path=".len() + 1023, "url.path must be truncated at a character boundary");
-    assert_eq!(spans[0].name, "HTTP");
+    assert!(spans[0].name.starts_with("HTTP "));
     assert!(
         has(&spans[0], "http.request.method=_OTHER") && has(&spans[0], "http.request.method_original=BREW")
     );

@@ -41,10 +41,11 @@ impl Extracted {
         }
     }
 
+    /// The decision of the caller, if it has made one.
     pub(super) const fn sampling(self) -> Option<Sampling> {
         match self {
-            Self::Decision(sampling) => Some(sampling),
-            Self::Nothing | Self::Context(_) => None,
+            Self::Nothing | Self::Context(TraceContext { sampling: Sampling::Deferred, .. }) => None,
+            Self::Decision(sampling) | Self::Context(TraceContext { sampling, .. }) => Some(sampling),
         }
     }
 }
@@ -81,16 +82,10 @@ pub(super) fn remove_stale(headers: &mut HeaderMap, extracted: Extracted) -> For
 }
 
 /// Removes all B3 headers.
-pub(super) fn remove(headers: &mut HeaderMap) {
+fn remove(headers: &mut HeaderMap) {
     for name in [SINGLE, TRACE_ID, SPAN_ID, PARENT_SPAN_ID, SAMPLED, FLAGS] {
         headers.remove(name);
     }
-}
-
-/// Replaces all B3 headers with one `b3` header.
-pub(super) fn write(headers: &mut HeaderMap, context: &TraceContext) {
-    remove(headers);
-    insert(headers, context);
 }
 
 /// Adds the context as `X-B3-*` headers. There must be no other B3 headers.

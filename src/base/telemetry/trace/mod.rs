@@ -1,7 +1,7 @@
 //! Trace context of requests: reads and writes `traceparent` (W3C) and B3.
 //!
-//! A sidecar that exports no spans forwards a valid context unchanged ([`propagate`]), so the caller remains the
-//! parent. A sidecar that exports spans becomes the parent of the next hop ([`SpanContext`]).
+//! A sidecar that exports no spans only reads the headers, so the caller remains the parent. A sidecar that exports spans
+//! may become the parent of the next hop ([`SpanContext`]).
 
 mod b3;
 mod span_context;
@@ -13,7 +13,7 @@ mod w3c;
 
 use std::fmt;
 
-use http::HeaderMap;
+use http::{HeaderMap, HeaderName};
 
 pub use self::state::trace_state;
 pub use self::{
@@ -29,6 +29,8 @@ pub struct TraceParams {
     pub propagation: Vec<Propagation>,
     /// Selects the requests to export as spans. `None` exports none, and forwards trace contexts unchanged.
     pub spans: Option<SpanRules>,
+    /// Whether requests are sent on with the ID that a sidecar has given them.
+    pub sends_request_id: bool,
 }
 
 /// Trace ID: 16 bytes, not all zero.
@@ -121,69 +123,20 @@ impl TraceContext {
     /// Reads the trace context of a request in the given `formats`. `traceparent` takes precedence over B3, and the
     /// single `b3` header over the `X-B3-*` headers. An invalid context counts as absent.
     pub fn extract(headers: &HeaderMap, formats: &[Propagation]) -> Option<Self> {
+        if !has_trace_header(headers) {
+            return None;
+        }
         let w3c = formats.contains(&Propagation::TraceContext).then(|| w3c::extract(headers)).flatten();
         w3c.or_else(|| formats.contains(&Propagation::B3).then(|| b3::extract(headers).context()).flatten())
     }
 }
 
-/// Makes sure that `headers` have the same trace context in all `formats`, and returns its trace ID.
-///
-/// - Valid headers stay unchanged.
-/// - Invalid headers are removed, `tracestate` together with its `traceparent`.
-/// - A missing format is added with the received context.
-/// - Without a valid context, no trace is started, unless B3 headers have a sampling decision without IDs: the proxy
-///   records no spans, and its own context would decide for the application whether the trace is sampled.
-///
-/// Headers of formats that are not in `formats` do not change. Does not allocate if there is a valid `traceparent` and
-/// no other format is configured.
-pub fn propagate(
-    headers: &mut HeaderMap,
-    formats: &[Propagation],
-    rng: &mut fastrand::Rng,
-) -> Option<TraceId> {
-    // One pass over the names is cheaper than a lookup of each header, and most requests have none of them.
-    if !headers.keys().any(|name| is_trace_header(name.as_str())) {
-        return None;
-    }
-    let use_w3c = formats.contains(&Propagation::TraceContext);
-    let use_b3 = formats.contains(&Propagation::B3);
-    let w3c = if use_w3c { w3c::extract(headers) } else { None };
-    if let (Some(context), false) = (w3c, use_b3) {
-        return Some(context.trace_id);
-    }
-    let b3 = if use_b3 { b3::extract(headers) } else { b3::Extracted::Nothing };
-    if !use_w3c && !use_b3 {
-        return None;
-    }
-    let received = w3c.or_else(|| b3.context());
-    let Some(context) = received.or_else(|| b3.sampling().map(|sampling| start(sampling, rng))) else {
-        if use_w3c {
-            w3c::remove(headers);
-        }
-        if use_b3 {
-            b3::remove(headers);
-        }
-        return None;
-    };
-    if use_w3c && w3c.is_none() {
-        w3c::write(headers, &context);
-    }
-    if use_b3 && b3.context().is_none() {
-        b3::write(headers, &context);
-    }
-    Some(context.trace_id)
-}
-
-fn is_trace_header(name: &str) -> bool {
-    match name.as_bytes().first() {
+/// One pass over the names is cheaper than a lookup of each header, and most requests have none of them.
+fn has_trace_header(headers: &HeaderMap) -> bool {
+    headers.keys().map(HeaderName::as_str).any(|name| match name.as_bytes().first() {
         Some(b't') => name == "traceparent" || name == "tracestate",
         Some(b'b') => name == "b3",
         Some(b'x') => name.starts_with("x-b3-"),
         _ => false,
-    }
-}
-
-/// Starts a trace with the caller's sampling decision.
-fn start(sampling: Sampling, rng: &mut fastrand::Rng) -> TraceContext {
-    TraceContext { trace_id: TraceId::random(rng), span_id: SpanId::random(rng), sampling }
+    })
 }

@@ -1,10 +1,10 @@
 //! Trace context of a sidecar that exports spans: it continues the received trace or starts a new one, and is the
-//! parent of the next hop. Without span export see [`propagate`](super::propagate).
+//! parent of the next hop. It writes only the formats that it has received, and no decision that nobody has asked for (ADR 0006).
 
 use http::HeaderMap;
 
-use super::{Sampling, SpanId, TraceContext, TraceId, b3, is_trace_header, span_rules::SpanRules, w3c};
-use crate::Propagation;
+use super::{Sampling, SpanId, TraceContext, TraceId, b3, has_trace_header, span_rules::SpanRules, w3c};
+use crate::{Propagation, request_id::RequestId};
 
 /// Trace context of a request in this sidecar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,55 +29,69 @@ struct Formats {
     b3: Option<b3::Form>,
 }
 
-/// Received trace context of a request.
-#[derive(Clone, Copy, Default)]
-struct Received {
-    context: Option<TraceContext>,
-    /// The sampling decision, which may come without a context.
-    sampling: Option<Sampling>,
-    flags: u8,
-    b3: b3::Form,
-}
-
 impl SpanContext {
-    /// Reads the trace context from `headers` in one of `formats`, or starts a new trace. Removes invalid headers. The
-    /// sampling decision of the trace's first hop takes precedence over `rules`, if they permit it.
+    /// Reads the trace context from `headers` in one of `formats`, or starts a new trace. The sampling decision of the trace's
+    /// first hop takes precedence over `rules`, if they permit it. Removes the headers that would contradict those for the next hop.
     pub fn extract_or_start(
         headers: &mut HeaderMap,
         formats: &[Propagation],
         rules: &SpanRules,
         rng: &mut fastrand::Rng,
     ) -> Self {
-        let is_enabled = |format| formats.contains(&format);
-        let (w3c, b3) = (is_enabled(Propagation::TraceContext), is_enabled(Propagation::B3));
-        // Most requests have none of them, and one pass over the names is cheaper than a lookup of each header.
-        let received = if headers.keys().any(|name| is_trace_header(name.as_str())) {
-            read(headers, w3c, b3)
-        } else {
-            Received::default()
-        };
-        let trace_id = received.context.map_or_else(|| TraceId::random(rng), |context| context.trace_id);
-        let sampling = match received.sampling {
+        let has_headers = has_trace_header(headers);
+        let is_read = |format| has_headers && formats.contains(&format);
+        let w3c = is_read(Propagation::TraceContext).then(|| w3c::extract_with_flags(headers)).flatten();
+        let b3 = if is_read(Propagation::B3) { b3::extract(headers) } else { b3::Extracted::Nothing };
+        let received = w3c.map(|(context, _)| context).or_else(|| b3.context());
+        let decision = w3c.map(|(context, _)| context.sampling).or_else(|| b3.sampling());
+        let trace_id = received.map_or_else(|| TraceId::random(rng), |context| context.trace_id);
+        let sampling = match decision {
             Some(Sampling::Debug) => Sampling::Debug,
-            Some(decided @ (Sampling::On | Sampling::Off)) if rules.follows_parent => decided,
+            Some(decided) if rules.follows_parent => decided,
             _ if rules.should_sample(trace_id) => Sampling::On,
             _ => Sampling::Off,
         };
-        // Without a received context, only the preferred format is written.
-        let output_formats = match formats.first() {
-            Some(Propagation::TraceContext) if received.sampling.is_none() => Formats { w3c, b3: None },
-            Some(Propagation::B3) if received.sampling.is_none() => {
-                Formats { w3c: false, b3: Some(received.b3) }
+        // Every context has a decision, and would take it away from the application.
+        let stays_out = sampling == Sampling::Off
+            && match decision {
+                None => rules.sample_rate <= 0.0,
+                Some(decided) => decided == Sampling::Off && received.is_none(),
+            };
+        let (writes_w3c, writes_b3) = match (w3c, b3) {
+            _ if stays_out => (false, false),
+            (Some((context, _)), _) => {
+                (true, b3.context().is_some_and(|other| is_same_trace(context, other)))
             }
-            _ => Formats { w3c, b3: b3.then_some(received.b3) },
+            (None, b3::Extracted::Decision(_) | b3::Extracted::Context(_)) => (false, true),
+            (None, b3::Extracted::Nothing) => (
+                formats.first() == Some(&Propagation::TraceContext),
+                formats.first() == Some(&Propagation::B3),
+            ),
         };
+        match w3c {
+            Some(_) => w3c::drop_invalid_state(headers),
+            None if writes_w3c && has_headers => w3c::remove(headers),
+            None => {}
+        }
+        let b3_form = writes_b3.then(|| b3::remove_stale(headers, b3));
         Self {
             trace_id,
             span_id: SpanId::random(rng),
-            parent: received.context.map(|context| context.span_id),
+            parent: received.map(|context| context.span_id),
             sampling,
-            flags: received.flags,
-            output_formats,
+            flags: w3c.map_or(0, |(_, flags)| flags),
+            output_formats: Formats { w3c: writes_w3c, b3: b3_form },
+        }
+    }
+
+    /// Makes the ID of a request that of its trace, if no header carries one. So the sidecars that report a failed request put
+    /// their spans into the same trace.
+    pub fn follow_request_id(&mut self, id: &RequestId) {
+        if self.parent.is_none()
+            && self.output_formats == (Formats { w3c: false, b3: None })
+            && !self.is_sampled()
+        {
+            self.trace_id = id.uuid().and_then(TraceId::new).unwrap_or(self.trace_id);
         }
     }
 
@@ -120,27 +134,9 @@ impl NextHop {
     }
 }
 
-/// Reads the trace context, and removes headers that are invalid or would contradict those for the next hop.
-fn read(headers: &mut HeaderMap, use_w3c: bool, use_b3: bool) -> Received {
-    let mut received = Received::default();
-    let w3c = if use_w3c { w3c::extract_with_flags(headers) } else { None };
-    if let Some((context, flags)) = w3c {
-        received =
-            Received { context: Some(context), sampling: Some(context.sampling), flags, b3: received.b3 };
-        w3c::drop_invalid_state(headers);
-    } else if use_w3c {
-        w3c::remove(headers);
-    }
-    if !use_b3 {
-        return received;
-    }
-    let b3 = b3::extract(headers);
-    received.b3 = b3::remove_stale(headers, b3);
-    if received.context.is_none() {
-        received.context = b3.context();
-        received.sampling = b3.sampling().or_else(|| b3.context().map(|context| context.sampling));
-    }
-    received
+/// Whether an application gets the same trace and the same decision from either format.
+fn is_same_trace(w3c: TraceContext, b3: TraceContext) -> bool {
+    w3c.trace_id == b3.trace_id && w3c.sampling == b3.sampling
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Tables of valid and invalid trace contexts, and the resulting headers.
+//! Tables of valid and invalid trace contexts.
 
 use http::{HeaderName, HeaderValue};
 
@@ -18,14 +18,8 @@ fn headers(fields: &[(&'static str, &str)]) -> HeaderMap {
     map
 }
 
-fn propagated(fields: &[(&'static str, &str)], formats: &[Propagation]) -> (HeaderMap, Option<String>) {
-    let mut map = headers(fields);
-    let id = propagate(&mut map, formats, &mut fastrand::Rng::with_seed(7));
-    (map, id.map(|id| id.to_string()))
-}
-
-fn text<'a>(map: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    map.get(name).map(|value| value.to_str().unwrap())
+fn trace_of(fields: &[(&'static str, &str)], formats: &[Propagation]) -> Option<String> {
+    TraceContext::extract(&headers(fields), formats).map(|context| context.trace_id.to_string())
 }
 
 #[test]
@@ -78,36 +72,10 @@ fn traceparents_that_are_invalid() {
 }
 
 #[test]
-fn a_valid_context_passes_through_untouched() {
-    let incoming = [("traceparent", PARENT), ("tracestate", "a=1"), ("tracestate", "b=2"), ("b3", "junk")];
-    let (map, id) = propagated(&incoming, W3C);
-    assert_eq!(map, headers(&incoming));
-    assert_eq!(id.as_deref(), Some(TRACE));
-}
-
-#[test]
-fn an_invalid_traceparent_is_removed_with_its_tracestate_and_no_trace_starts() {
-    let invalid = [("traceparent", "00-zz"), ("tracestate", "a=1"), ("tracestate", "b=2")];
-    let twice = [("traceparent", PARENT), ("traceparent", PARENT), ("tracestate", "a=1")];
-    let orphan = [("tracestate", "a=1")];
-    for incoming in [&invalid[..], &twice[..], &orphan[..], &[]] {
-        let (map, id) = propagated(incoming, W3C);
-        assert_eq!((map, id), (HeaderMap::new(), None), "{incoming:?}");
-    }
-}
-
-#[test]
-fn two_traces_that_start_here_differ() {
-    let mut rng = fastrand::Rng::with_seed(1);
-    let ids = [(); 2].map(|()| propagate(&mut headers(&[("b3", "1")]), B3, &mut rng).unwrap());
-    assert_ne!(ids[0], ids[1]);
-}
-
-#[test]
-fn without_formats_nothing_is_read_or_written() {
-    let incoming = [("traceparent", "junk"), ("b3", "junk")];
-    let (map, id) = propagated(&incoming, &[]);
-    assert_eq!((map, id), (headers(&incoming), None));
+fn a_repeated_traceparent_and_a_format_that_is_not_configured_count_as_absent() {
+    assert_eq!(trace_of(&[("traceparent", PARENT), ("b3", "junk")], W3C).as_deref(), Some(TRACE));
+    assert_eq!(trace_of(&[("traceparent", PARENT), ("traceparent", PARENT)], W3C), None);
+    assert_eq!(trace_of(&[("traceparent", PARENT)], B3), None);
 }
 
 #[test]
@@ -125,8 +93,6 @@ fn single_b3_headers() {
     for (value, trace, sampling) in valid {
         let context = TraceContext::extract(&headers(&[("b3", &value)]), B3).unwrap();
         assert_eq!((context.trace_id.to_string().as_str(), context.sampling), (trace, sampling), "{value}");
-        let (map, _) = propagated(&[("b3", &value)], B3);
-        assert_eq!(map, headers(&[("b3", &value)]), "the b3 header must be forwarded unchanged");
     }
     let invalid = [
         String::new(),
@@ -144,7 +110,6 @@ fn single_b3_headers() {
     ];
     for value in invalid {
         assert_eq!(TraceContext::extract(&headers(&[("b3", &value)]), B3), None, "{value}");
-        assert_eq!(propagated(&[("b3", &value)], B3), (HeaderMap::new(), None), "{value}");
     }
 }
 
@@ -160,11 +125,6 @@ fn multiple_b3_headers() {
     ] {
         let incoming = [&ids[..], more].concat();
         assert_eq!(TraceContext::extract(&headers(&incoming), B3).unwrap().sampling, sampling);
-        assert_eq!(
-            propagated(&incoming, B3).0,
-            headers(&incoming),
-            "the x-b3-* headers must be forwarded unchanged"
-        );
     }
     for broken in [
         &[("x-b3-traceid", TRACE)][..],
@@ -173,44 +133,12 @@ fn multiple_b3_headers() {
         &[ids[0], ids[1], ("x-b3-parentspanid", "x")][..],
         &[ids[0], ids[0], ids[1]][..],
     ] {
-        let (map, id) = propagated(broken, B3);
-        // A sampling decision with invalid IDs still applies to the trace that starts here.
-        let starts = map.len() == 1 && map.contains_key("b3") && id.is_some();
-        assert!(starts || (map.is_empty() && id.is_none()), "{broken:?} became {map:?}");
+        assert_eq!(trace_of(broken, B3), None, "{broken:?}");
     }
-}
-
-#[test]
-fn a_b3_decision_without_a_trace_holds_for_the_trace_that_starts() {
-    for (value, ending) in [("0", "-0"), ("1", "-1"), ("d", "-d")] {
-        let (map, _) = propagated(&[("b3", value)], B3);
-        assert!(text(&map, "b3").unwrap().ends_with(ending));
-    }
-    let (map, _) = propagated(&[("x-b3-sampled", "1")], BOTH);
-    assert!(text(&map, "b3").unwrap().ends_with("-1") && text(&map, "traceparent").unwrap().ends_with("-01"));
-    assert!(!map.contains_key("x-b3-sampled"));
-}
-
-#[test]
-fn the_format_that_is_missing_is_written_from_the_one_that_came() {
-    let (map, id) = propagated(&[("traceparent", PARENT), ("tracestate", "a=1")], BOTH);
-    assert_eq!(text(&map, "b3"), Some("4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-1"));
-    assert_eq!((text(&map, "traceparent"), text(&map, "tracestate")), (Some(PARENT), Some("a=1")));
-    assert_eq!(id.as_deref(), Some(TRACE));
-
-    let incoming = [("b3", "a3ce929d0e0e4736-00f067aa0ba902b7-0"), ("tracestate", "a=1")];
-    let (map, id) = propagated(&incoming, BOTH);
-    let padded = "0000000000000000a3ce929d0e0e4736";
-    let written = format!("00-{padded}-00f067aa0ba902b7-00");
-    assert_eq!(text(&map, "traceparent"), Some(written.as_str()));
-    assert_eq!(text(&map, "b3"), Some(incoming[0].1));
-    assert_eq!(text(&map, "tracestate"), None, "tracestate without a valid traceparent must be dropped");
-    assert_eq!(id.as_deref(), Some(padded));
 }
 
 #[test]
 fn traceparent_wins_over_b3() {
     let incoming = [("traceparent", PARENT), ("b3", "a3ce929d0e0e4736-00f067aa0ba902b7-0")];
-    let (map, id) = propagated(&incoming, BOTH);
-    assert_eq!((map, id.as_deref()), (headers(&incoming), Some(TRACE)));
+    assert_eq!(trace_of(&incoming, BOTH).as_deref(), Some(TRACE));
 }

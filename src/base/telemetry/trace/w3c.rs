@@ -66,14 +66,6 @@ pub(super) fn drop_invalid_state(headers: &mut HeaderMap) {
     }
 }
 
-/// Writes the context, in place of whatever is there.
-pub(super) fn write(headers: &mut HeaderMap, context: &TraceContext) {
-    headers.remove(TRACESTATE);
-    // What B3 leaves to the next hop has no word here. "Sampled" would record every such request.
-    let is_sampled = matches!(context.sampling, Sampling::On | Sampling::Debug);
-    replace(headers, context, if is_sampled { SAMPLED } else { 0 });
-}
-
 /// Writes `traceparent` alone, with these flags. `tracestate` is forwarded unchanged.
 pub(super) fn replace(headers: &mut HeaderMap, context: &TraceContext, flags: u8) {
     let mut text = *b"00-00000000000000000000000000000000-0000000000000000-00";

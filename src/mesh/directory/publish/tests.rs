@@ -23,7 +23,7 @@ use outrigger_types::{Tags, TrustDomain};
 const ALL_SHARED: InFile = InFile { routes: 0, services: 0 };
 
 fn no_tracing() -> TraceParams {
-    TraceParams { propagation: Vec::new(), spans: None }
+    TraceParams { propagation: Vec::new(), spans: None, sends_request_id: true }
 }
 
 fn params(clusters: Vec<ClusterParams>) -> DirectoryParams {

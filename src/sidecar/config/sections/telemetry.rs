@@ -43,6 +43,7 @@ fn builtin() -> TelemetryParams {
         },
         max_series_per_metric: defaults::MAX_SERIES,
         propagation: vec![Propagation::TraceContext, Propagation::B3],
+        sends_request_id: true,
         spans: None,
     }
 }
@@ -70,7 +71,7 @@ keys! {
         "metrics" in all: METRICS,
         "tracing" in all: TRACING; aliases ["traces"],
     }
-    rest { max_series_per_metric: _, propagation: _, spans: _ }
+    rest { max_series_per_metric: _, propagation: _, sends_request_id: _, spans: _ }
 }
 
 keys! {
@@ -106,6 +107,7 @@ keys! {
 keys! {
     static TRACING: TelemetryParams = "tracing", "propagation: [tracecontext, b3]" {
         "propagation" => propagation: PROPAGATION; aliases ["propagators"],
+        "request_id" => sends_request_id: FLAG,
         "export"; aliases ["exporter", "otlp", "otlp_endpoint", "endpoint", "sample"],
     }
     rest { .. }

@@ -115,14 +115,45 @@ fn b3_is_forwarded_in_the_form_it_was_received_in() {
 }
 
 #[test]
-fn all_propagated_formats_carry_the_same_trace() {
-    let other = format!("{TRACE}-00f067aa0ba902b7-0").replace("4bf9", "ffff");
-    for incoming in [&[("traceparent", PARENT)][..], &[("traceparent", PARENT), ("b3", &other)]] {
-        let (position, written) = handed_on(incoming, BOTH, ALL);
-        let own = hex_of(position.span_id);
-        let expected = [("b3", format!("{TRACE}-{own}-1")), ("traceparent", format!("00-{TRACE}-{own}-01"))];
-        assert_eq!(written, fields(&expected));
+fn only_the_formats_that_carry_the_trace_are_written() {
+    let same = format!("{TRACE}-00f067aa0ba902b7-1");
+    let (position, written) = handed_on(&[("traceparent", PARENT), ("b3", &same)], BOTH, ALL);
+    let own = hex_of(position.span_id);
+    let w3c = ("traceparent", format!("00-{TRACE}-{own}-01"));
+    let b3 = ("b3", format!("{TRACE}-{own}-1"));
+    assert_eq!(written, fields(&[b3.clone(), w3c.clone()]));
+    assert_eq!(handed_on(&[("traceparent", PARENT)], BOTH, ALL).1, fields(std::slice::from_ref(&w3c)));
+    assert_eq!(handed_on(&[("b3", &same)], BOTH, ALL).1, fields(&[b3]));
+    for other in [same.replace("4bf9", "ffff"), same.replace("-1", "-0"), "0".to_owned(), "junk".to_owned()] {
+        let (_, written) = handed_on(&[("traceparent", PARENT), ("b3", &other)], BOTH, ALL);
+        assert_eq!(written, fields(&[("b3", other), w3c.clone()]));
     }
+}
+
+#[test]
+fn headers_stay_as_they_are_unless_somebody_has_asked_for_a_decision() {
+    let deferred = format!("{TRACE}-00f067aa0ba902b7");
+    for (incoming, rules) in [
+        (&[][..], NONE),
+        (&[], SpanRules { follows_parent: false, ..NONE }),
+        (&[("traceparent", "junk"), ("tracestate", "a=1")], NONE),
+        (&[("b3", &deferred)], NONE),
+        (
+            &[
+                ("x-b3-parentspanid", "05e3ac9a4f6e3b90"),
+                ("x-b3-spanid", "00f067aa0ba902b7"),
+                ("x-b3-traceid", TRACE),
+            ],
+            NONE,
+        ),
+        (&[("b3", "0")], ALL),
+        (&[("x-b3-sampled", "0")], ALL),
+    ] {
+        let same: Vec<_> = incoming.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
+        assert_eq!(handed_on(incoming, BOTH, rules).1, fields(&same));
+    }
+    let (_, written) = handed_on(&[], BOTH, SpanRules { sample_rate: 1e-12, ..ALL });
+    assert!(written[0].1.ends_with("-00"), "with a percentage, the first sidecar decides for all");
 }
 
 #[test]

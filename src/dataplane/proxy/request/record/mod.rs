@@ -216,8 +216,11 @@ impl RequestRecord {
     pub(crate) fn identify(&mut self, headers: &mut HeaderMap, tracing: &TraceParams) {
         let worker = &self.downstream.worker;
         let rng = &mut *worker.rng.borrow_mut();
-        self.request_id = Some(request_id::ensure(headers, worker.wall_at(self.started), rng));
-        (self.trace, self.spans) = spans::join_trace(headers, tracing, rng);
+        let id = self.request_id.insert(request_id::ensure(headers, worker.wall_at(self.started), rng));
+        if !tracing.sends_request_id {
+            request_id::withhold(headers, id, self.downstream.side);
+        }
+        (self.trace, self.spans) = spans::join_trace(headers, id, tracing, rng);
     }
 
     /// Records a request that was rejected before it was parsed completely.

@@ -13,15 +13,16 @@ use crate::{
     message::error::ProxyError,
     upstream::attempt::{UpstreamRequest, UpstreamResponse},
 };
-use outrigger_policy::classify::GRPC_STATUS;
+use outrigger_policy::{classify::GRPC_STATUS, route::PathPattern};
 use outrigger_rt::clock;
 use outrigger_snapshot::Endpoint;
 use outrigger_telemetry::{
     Propagation,
     access_log::Failure,
     metrics::RetryReason,
+    request_id::RequestId,
     spans::{AttemptSpan, CallKind, QueueSpan, RequestInfo, ServerSpan, SpanTimes, is_abort},
-    trace::{self, NextHop, SpanContext, SpanId, TraceId, TraceParams},
+    trace::{self, NextHop, SpanContext, SpanId, TraceContext, TraceId, TraceParams},
 };
 use outrigger_types::{GrpcStatus, Hop, Mono, RetryDenied};
 
@@ -30,13 +31,15 @@ use outrigger_types::{GrpcStatus, Hop, Mono, RetryDenied};
 #[inline]
 pub(super) fn join_trace(
     headers: &mut HeaderMap,
+    request_id: &RequestId,
     params: &TraceParams,
     rng: &mut fastrand::Rng,
 ) -> (Option<TraceId>, Option<Box<Spans>>) {
     let Some(rules) = &params.spans else {
-        return (trace::propagate(headers, &params.propagation, rng), None);
+        return (TraceContext::extract(headers, &params.propagation).map(|context| context.trace_id), None);
     };
-    let position = SpanContext::extract_or_start(headers, &params.propagation, rules, rng);
+    let mut position = SpanContext::extract_or_start(headers, &params.propagation, rules, rng);
+    position.follow_request_id(request_id);
     let id = position.trace_id;
     // Without that format, the header is neither validated nor a part of this trace.
     let has_state = position.parent.is_some() && params.propagation.contains(&Propagation::TraceContext);
@@ -80,6 +83,15 @@ impl RequestRecord {
         if let Some(attempt) = self.spans.as_mut().and_then(|spans| spans.current_attempt()) {
             attempt.denied = Some(denied);
         }
+    }
+}
+
+/// The path of a route in two pieces, unless it is a regular expression or takes every path.
+fn path_template(path: &PathPattern) -> Option<[&str; 2]> {
+    match path {
+        PathPattern::Exact(path) => Some([path, ""]),
+        PathPattern::Prefix(prefix) if prefix != "/" => Some([prefix.trim_end_matches('/'), "/*"]),
+        PathPattern::Prefix(_) | PathPattern::Any | PathPattern::Regex(_) => None,
     }
 }
 
@@ -256,6 +268,7 @@ impl Spans {
             source: record.downstream.caller.as_ref().map_or("", |caller| caller.name()),
             request_id: record.request_id().unwrap_or_default(),
             route: record.route_name(),
+            route_path: record.route.as_ref().and_then(|route| path_template(&route.path)),
             status: record.status,
             grpc_status: record.grpc_status,
             flag: record.flag,
