@@ -95,6 +95,19 @@ routes:
 }
 
 #[test]
+fn one_mistake_in_a_condition_is_one_finding() {
+    for condition in
+        ["{ name: x-user, exakt: ada }", "{ nmae: x-user, exact: ada }", "{ name: x-user, regex: '(' }"]
+    {
+        let text = with(&format!(
+            "services: {{ api: {{ endpoints: [127.0.0.1:9000] }} }}
+routes: [{{ service: api, match: {{ headers: [{condition}] }} }}, {{ service: api }}]"
+        ));
+        assert_eq!(findings_of(&text).len(), 1, "{:?}", findings_of(&text));
+    }
+}
+
+#[test]
 fn a_tcp_route_without_a_server_name_of_its_own_gets_a_warning() {
     let text = with(
         "services: { db: { protocol: tcp, endpoints: [127.0.0.1:5432] } }

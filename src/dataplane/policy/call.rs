@@ -44,6 +44,14 @@ impl CallParams {
         Self { timeout: None, retry, own_keys: Vec::new() }
     }
 
+    /// The keys whose values differ from those of `other`.
+    pub fn differing_keys(&self, other: &Self) -> impl Iterator<Item = CallKey> {
+        CallKey::ALL.into_iter().filter(move |key| {
+            let taken = Self { own_keys: vec![*key], ..other.clone() }.over(self);
+            (taken.timeout, &taken.retry) != (self.timeout, &self.retry)
+        })
+    }
+
     /// Returns `base`, with the keys that are set here in place of its own.
     #[must_use]
     pub fn over(&self, base: &Self) -> Self {

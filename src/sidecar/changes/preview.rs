@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use outrigger_api::shared::{
-    AccessEffect, AccessShift, EndedRollout, LowRateLimit, Poll, RouteCapture, SharedChange, ShortTimeout,
-    TrafficShift,
+    AccessEffect, AccessShift, EndedRollout, HiddenPart, LowRateLimit, Poll, RouteCapture, SharedChange,
+    ShortTimeout, TrafficShift,
 };
 use outrigger_types::{counted, sanitise_char, short_duration};
 
@@ -22,6 +22,8 @@ outrigger_types::text_enum! {
         Unprotected = "unprotected",
         /// The requests that it is for get their timeout elsewhere.
         Overridden = "overridden",
+        /// Callers use a name of the service that the route lacks.
+        OtherName = "other_name",
         /// The effective configuration stays as it is.
         Same = "same",
     }
@@ -58,11 +60,15 @@ pub fn side_effects(change: &SharedChange) -> String {
 }
 
 fn without_effect(change: &SharedChange) -> String {
+    let Some(poll) = &change.poll else { return String::new() };
+    // The check of the entry itself finds unknown names, and what shadows it at the queried sidecar.
+    let has_finding = |key: &str| change.findings.iter().any(|found| found.file == key);
     let line = |(key, cause): (&String, &String)| {
-        // The check of the entry itself finds unknown names, and what shadows it at the queried sidecar.
-        let has_finding = change.findings.iter().any(|found| found.file == *key);
         let (part, why) = match Cause::ALL.into_iter().find(|one| one.as_str() == cause)? {
-            Cause::NoSidecar | Cause::Shadowed if has_finding => return None,
+            Cause::NoSidecar | Cause::Shadowed if has_finding(key) => return None,
+            // The line of the hidden part says more.
+            _ if poll.hidden.iter().any(|part| (&part.key, &part.cause) == (key, cause)) => return None,
+            Cause::OtherName => return None,
             Cause::NoSidecar => ("", "it applies to no running sidecar"),
             Cause::Shadowed => ("", "other routes or rules decide all of its requests"),
             Cause::Uncaptured => ("`egress` in ", "none of its sidecars captures connections"),
@@ -78,7 +84,21 @@ fn without_effect(change: &SharedChange) -> String {
         };
         Some(format!("warning: {part}`{}` has no effect: {why}\n", printable(key)))
     };
-    change.poll.iter().flat_map(|poll| &poll.no_effect).filter_map(line).collect()
+    let is_news = |part: &&HiddenPart| part.cause != Cause::Shadowed.as_str() || !has_finding(&part.key);
+    poll.no_effect
+        .iter()
+        .filter_map(line)
+        .chain(poll.hidden.iter().filter(is_news).map(hidden_line))
+        .collect()
+}
+
+pub(crate) fn hidden_line(HiddenPart { key, setting, reason, services, .. }: &HiddenPart) -> String {
+    let setting = setting.as_ref().map(|setting| format!("`{setting}` in ")).unwrap_or_default();
+    let place = if services.len() > 3 { counted(services.len(), "service") } else { services.join(", ") };
+    format!(
+        "warning: {}\n",
+        printable(&format!("{setting}`{key}` has no effect on some or all requests at {place}: {reason}"))
+    )
 }
 
 fn other_risks(change: &SharedChange) -> String {

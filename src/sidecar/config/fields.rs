@@ -73,6 +73,15 @@ impl<'n> Fields<'n> {
             .note(format!("keys of `{name}`: {}", known.join(", ")))
     }
 
+    /// Whether the error about an unknown key suggests one of `keys`, so that their absence needs no second one.
+    fn has_misspelt(&self, keys: &[&str]) -> bool {
+        let Section { known, later, aliases, .. } = self.section;
+        let unknown = self.entries.iter().filter(|entry| !known.contains(&entry.key.as_str()));
+        let mut meant = unknown
+            .filter_map(|entry| closest(&entry.key, known.iter().chain(later.iter()).copied(), aliases));
+        meant.any(|key| keys.contains(&key))
+    }
+
     fn entry(&self, key: &str) -> Option<&'n Entry> {
         debug_assert!(self.section.known.contains(&key), "`{key}` is missing in the schema");
         self.entries.iter().find(|entry| entry.key == key)
@@ -108,6 +117,9 @@ impl<'n> Fields<'n> {
     /// Returns the value of `key`; reports an error with `example` as help if it is missing.
     pub(super) fn require(&self, key: &str, example: &str, report: &mut Report) -> Option<&'n Node> {
         self.get(key).or_else(|| {
+            if self.has_misspelt(&[key]) {
+                return None;
+            }
             error(codes::MISSING_KEY, self.span, format!("`{key}` is missing in `{}`", self.section.name))
                 .label(format!("needs `{key}`"))
                 .help(format!("add `{example}`"))
@@ -159,7 +171,7 @@ impl<'n> Fields<'n> {
         let list = || keys.iter().map(|key| format!("`{key}`")).collect::<Vec<_>>().join(", ");
         let mut present = keys.iter().filter_map(|key| self.entry(key).map(|entry| (*key, entry)));
         let Some((key, first)) = present.next() else {
-            if allow_missing == AllowMissing::No {
+            if allow_missing == AllowMissing::No && !self.has_misspelt(keys) {
                 error(codes::CHOICE, self.span, format!("`{}` needs one of {}", self.section.name, list()))
                     .label("none of them is set")
                     .of_mapping()

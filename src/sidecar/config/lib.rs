@@ -26,6 +26,7 @@ mod keys;
 mod lint;
 mod lookalikes;
 mod mask;
+mod mesh_names;
 mod no_effect;
 mod overlay;
 mod parse;
@@ -63,6 +64,7 @@ pub use form::is_name;
 pub use inherited::{BACKUP_RECIPIENTS, common_settings};
 pub use json_schema::json_schema;
 pub use mask::{MASK, is_secret_header, mask_rule_headers, mask_secret_headers};
+pub use mesh_names::route_of;
 pub use overlay::{
     ALL_SERVICES, Approval, Base, CLUSTER_FACTOR, CONSUMER_ROUTES, CanaryTarget, CombinedConfig, Document,
     KnownServices, MAX_RECORD_BYTES, MAX_RECORDS, Place, PodNeeds, Record, RecordKind, RecordStatus,

@@ -188,6 +188,13 @@ impl Report {
         let errors: Vec<Span> =
             self.findings.iter().filter(|f| f.severity == Severity::Error).map(|f| f.span).collect();
         self.findings.retain(|f| f.severity == Severity::Error || !errors.contains(&f.span));
+        // A route or rule with an error lacks that part, so it cannot be compared with another.
+        let has_error =
+            |span: &Span| errors.iter().any(|error| (span.start..span.end).contains(&error.start));
+        self.findings.retain(|f| {
+            ![codes::SHADOWED, codes::SHADOWED_RULE].contains(&f.code)
+                || !f.secondary.iter().map(|(span, _)| span).chain([&f.span]).any(has_error)
+        });
         let consequence = |f: &Finding| f.code != codes::SUBSTITUTION && self.unsubstituted.contains(&f.span);
         self.findings.retain(|finding| !consequence(finding));
         self.findings.sort_by_key(|f| (f.span.start, f.code.id()));

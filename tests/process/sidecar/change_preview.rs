@@ -148,7 +148,7 @@ async fn a_change_warns_of_limits_that_requests_exceed_and_of_entries_without_ef
         ("ratelimits: { a: { destination: web, rate: 1/m, burst: 20 } }", ""),
         ("ratelimits: { a: { destination: web, rate: 1/m, shadow: true } }", ""),
         (&route(&format!("{all}, rate_limit: {{ rate: 1/h }}")), "the rate limit `new` allows 1/h"),
-        ("policies: { fixed: { timeout: 250ms } }", "`timeout` in `policies/fixed` has no effect"),
+        ("policies: { fixed: { timeout: 250ms } }", "at web: the route `fixed` sets its own"),
         ("policies: { pay: { connect_timeout: 5s } }", "the change of `policies/pay` has no effect"),
         ("policies: { web: { egress: { hosts: [a.example] } } }", "`egress` in `policies/web` has no effect"),
         (
@@ -156,10 +156,7 @@ async fn a_change_warns_of_limits_that_requests_exceed_and_of_entries_without_ef
             "its ports stay open",
         ),
         ("ratelimits: { a: { rate: 1/m, only: { nodes: [none] } } }", "it applies to no running sidecar"),
-        (
-            "intentions: { b: { source: anonymous, action: allow, destination: web } }",
-            "other routes or rules",
-        ),
+        ("intentions: { b: { source: anonymous, action: allow, destination: web } }", "at web: rule `"),
     ] {
         let output = apply(document, "--dry-run --force");
         let warnings = output.lines().filter(|line| line.starts_with("warning: ")).count();
@@ -169,6 +166,9 @@ async fn a_change_warns_of_limits_that_requests_exceed_and_of_entries_without_ef
         );
     }
 
+    apply(&route("match: { hosts: [pinned] }, subset: { version: v1 }"), "--force --wait 30s");
+    let canary = printed("canary start pay --to version=v2 --force --dry-run");
+    assert!(canary.contains("at web: the route `new` chooses instances with `subset`"), "{canary}");
     let for_nobody = printed("intentions allow anonymous --to web --except * --dry-run");
     assert!(for_nobody.contains("leaves out every service"), "{for_nobody}");
     assert!(printed("policies set pay timeout=250ms --dry-run").contains(slow));

@@ -38,7 +38,7 @@ pub use self::{
     },
     touched::{RequestFilter, SidecarTraffic, TouchedRequests, Usage},
     votes::{
-        AccessEffect, AccessShift, LowRateLimit, Poll, RouteCapture, ShortTimeout, TrafficEffect,
+        AccessEffect, AccessShift, HiddenPart, LowRateLimit, Poll, RouteCapture, ShortTimeout, TrafficEffect,
         TrafficShift, Vote,
     },
 };

@@ -29,6 +29,26 @@ pub struct Poll {
     /// Why written entries have no effect, by key: `no_sidecar`, `shadowed`, `uncaptured`, `unprotected`, `overridden` or `same`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub no_effect: BTreeMap<String, String>,
+    /// What keeps written entries from requests that they are meant for.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub hidden: Vec<HiddenPart>,
+}
+
+/// An entry, or one setting of it, that something else keeps from some or all of its requests.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct HiddenPart {
+    /// Key of the entry.
+    pub key: String,
+    /// The setting, such as `timeout`; `null` for the whole entry.
+    pub setting: Option<String>,
+    /// `shadowed`, `overridden` or `other_name`.
+    pub cause: String,
+    /// What hides it, for people.
+    pub reason: String,
+    /// The services at whose sidecars this holds.
+    pub services: Vec<String>,
 }
 
 /// A new timeout for the requests of one caller to one service.

@@ -204,6 +204,13 @@ pub struct Target {
     pub headers: Option<Arc<TargetHeaders>>,
 }
 
+impl Target {
+    /// Whether a canary of its service divides its requests. One that selects instances by tags keeps them.
+    pub fn follows_canary(&self) -> bool {
+        self.subset.is_empty()
+    }
+}
+
 /// Header edits of one target. They follow those of its route.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TargetHeaders {

@@ -20,7 +20,7 @@ pub(crate) struct Share {
 /// The shares of `targets`. A target that selects instances by tags keeps them and gets no canary.
 pub(crate) fn shares(targets: &[Target], canaries: &[CanaryShare]) -> Vec<Share> {
     let canary = |target: &Target| {
-        canaries.iter().find(|one| one.service == target.service && target.subset.is_empty())
+        canaries.iter().find(|one| one.service == target.service && target.follows_canary())
     };
     if !targets.iter().any(|target| canary(target).is_some()) {
         return targets.iter().map(|target| Share { target: target.clone(), fallback: None }).collect();

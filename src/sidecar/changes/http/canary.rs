@@ -117,10 +117,12 @@ pub(super) async fn handle_canary(
             let text = Bytes::from(serde_json::to_vec(&canary).map_err(Problem::bad_request)?);
             let checking =
                 Arc::clone(backend).check_shared(RecordKind::Canary, service, text.clone(), unknown);
-            let warnings = match checking.await {
-                Ok(found) => Some(notes + &found.unwrap_or_default()).filter(|all| !all.is_empty()),
+            let found_here = match checking.await {
+                Ok(found) => found.unwrap_or_default(),
                 Err(problem) => return Ok(reply::invalid_entry(&key, &problem)),
             };
+            let hidden = start::hidden_parts(backend, store, &key, &text).await?;
+            let warnings = Some(notes + &found_here + &hidden).filter(|all| !all.is_empty());
             let revision = found.map_or(0, |entry| entry.modified.0);
             ((run.write(store, &key, Some(text), revision).await?, describe(&canary)), warnings)
         }

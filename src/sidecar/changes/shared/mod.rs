@@ -4,6 +4,7 @@
 //! them.
 
 mod client_admission;
+mod hidden;
 mod limit_effect;
 mod local_copy;
 mod neighbours;

@@ -43,7 +43,7 @@ pub(super) fn judge(
         let causes = [
             (Cause::NoSidecar, Some(false)),
             // An entry that becomes shadowed loses the effect that it had.
-            (Cause::Shadowed, Some(old.is_none() && status.is_shadowed())),
+            (Cause::Shadowed, Some(old.is_none() && status.shadowed_by().is_some())),
             (Cause::Uncaptured, has_new_list.then_some(directory.passthrough.is_none())),
             (Cause::Unprotected, is_in_vain.flatten()),
             (Cause::Overridden, is_overridden),

@@ -6,15 +6,13 @@ use std::{
     sync::Arc,
 };
 
-use http::{HeaderMap, Method};
-
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use outrigger_api::shared::{RouteCapture, TrafficEffect, TrafficShift};
-use outrigger_config::{Config, RecordKind};
+use outrigger_config::{Config, RecordKind, route_of};
 use outrigger_policy::route::{
-    Action, HostPattern, RequestView, RouteDestination, RouteMatch, RouteParams, RouteTable, Routing,
+    Action, HostPattern, RouteDestination, RouteMatch, RouteParams, RouteTable, Routing,
 };
 use outrigger_snapshot::recent_requests::RecentRequests;
 use outrigger_types::{CollectMap as _, Tags};
@@ -74,7 +72,7 @@ pub(super) fn captures(
     };
     let [now, then] = [current, proposed].map(|config| {
         let routes: Vec<_> = config.directory.routes.iter().map(by_host).collect();
-        (RouteTable::compile(&routes), routes)
+        RouteTable::compile(&routes)
     });
     let mut found: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for service in services {
@@ -88,15 +86,6 @@ pub(super) fn captures(
         thief.into_iter().for_each(|route| found.entry(&route.name).or_default().push(service.to_string()));
     }
     found.into_iter().map(|(route, services)| RouteCapture { route: route.to_owned(), services }).collect()
-}
-
-fn route_of<'r>(
-    (table, routes): &'r (RouteTable, Vec<Arc<RouteParams>>),
-    host: &str,
-) -> Option<&'r RouteParams> {
-    let headers = &HeaderMap::new();
-    let request = RequestView { host, path: "/", query: None, method: &Method::GET, headers, upgrade: None };
-    routes.get(table.find(&request)?).map(AsRef::as_ref)
 }
 
 fn sends_to(route: &RouteParams, service: &str) -> bool {

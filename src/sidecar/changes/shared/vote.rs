@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 use xxhash_rust::xxh64::Xxh64;
 
 use super::{
+    hidden,
     limit_effect::{self, Load, Observed},
     neighbours::other_sidecars,
     no_effect::{self, Verdicts},
@@ -32,7 +33,7 @@ use crate::{
     recent_counts::{LastMinute, by_route},
 };
 use outrigger_api::{
-    shared::{AccessShift, Poll, RouteCapture, ShortTimeout, Vote},
+    shared::{AccessShift, HiddenPart, Poll, RouteCapture, ShortTimeout, Vote},
     sidecar::ConfigFindings,
 };
 use outrigger_config::{KnownServices, Record, RecordStatus, UnknownNames};
@@ -95,15 +96,18 @@ struct Prediction {
     loads: Vec<Load>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     verdicts: Option<Verdicts>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    hidden: Vec<HiddenPart>,
 }
 
-/// A poll with only the timeouts and rate limits that requests have exceeded, from predictions with their services.
-fn exceeded_limits<'a>(all: impl Iterator<Item = (&'a str, &'a Prediction)> + Clone) -> Poll {
+/// A poll with only the exceeded limits and the hidden parts of entries, from predictions with their services.
+fn findings<'a>(all: impl Iterator<Item = (&'a str, &'a Prediction)> + Clone) -> Poll {
     let timeouts = all.clone().flat_map(|(service, one)| repeat(service).zip(&one.timeouts));
-    let loads = all.flat_map(|(service, one)| repeat(service).zip(&one.loads));
+    let loads = all.clone().flat_map(|(service, one)| repeat(service).zip(&one.loads));
     Poll {
         timeouts: limit_effect::total_timeouts(timeouts),
         rate_limits: limit_effect::total_loads(loads),
+        hidden: hidden::total(all.map(|(service, one)| (service, &one.hidden[..]))),
         ..Poll::default()
     }
 }
@@ -207,13 +211,17 @@ impl Voter {
             };
             let sides = [&running.bundle.directory, &proposed.bundle.directory];
             let flows = observed.flows(sides);
+            let is_judged = changed.len() <= no_effect::MAX_ENTRIES;
+            let hidden = is_judged
+                .then(|| hidden::find(&running.bundle, (records, &proposed), changed, &self.state.recent));
             let prediction = Prediction {
                 routes: serde_json::to_value(effect).unwrap_or_default(),
                 access,
                 timeouts: observed.timeouts(&flows),
                 loads: observed.loads(sides, &flows),
-                verdicts: (changed.len() <= no_effect::MAX_ENTRIES)
+                verdicts: is_judged
                     .then(|| no_effect::judge(&running, (records, &proposed), changed, &flows)),
+                hidden: hidden.unwrap_or_default(),
             };
             (prediction, concerned)
         })
@@ -274,7 +282,7 @@ impl Voter {
             .filter(|_| not_asked == 0)
             .map(|all| no_effect::total(&records, &changed, &all))
             .unwrap_or_default();
-        let limits = exceeded_limits(all);
+        let found = findings(all);
         let (votes, effects): (Vec<Vote>, Vec<Prediction>) = responses.into_iter().unzip();
         let mut total = TotalEffect::default();
         effects.into_iter().chain([own]).for_each(|effect| total.add(effect.routes));
@@ -283,7 +291,7 @@ impl Voter {
         } else {
             None
         };
-        let poll = Poll { votes, not_asked, effect, access, no_effect, ..limits };
+        let poll = Poll { votes, not_asked, effect, access, no_effect, ..found };
         VoteResult { poll, own_node, is_concerned: concerned }
     }
 
@@ -316,7 +324,7 @@ impl Voter {
         let reports = responses.iter().filter(|(vote, _)| vote.concerned || !vote.is_yes());
         let reports = reports.map(|(vote, effect)| (&*vote.node, &*vote.service, effect.access.as_deref()));
         let access = changes_rules(&changed).then(|| rule_effect::total(reports));
-        let limits = exceeded_limits(responses.iter().map(|(vote, one)| (&*vote.service, one)));
+        let found = findings(responses.iter().map(|(vote, one)| (&*vote.service, one)));
         let (votes, effects): (Vec<Vote>, Vec<Prediction>) = responses.into_iter().unzip();
         let mut total = TotalEffect::default();
         effects.into_iter().for_each(|effect| total.add(effect.routes));
@@ -325,7 +333,7 @@ impl Voter {
             not_asked,
             effect: reroutes(changed.iter()).then(|| total.to_document(Vec::new())),
             access,
-            ..limits
+            ..found
         }
     }
 

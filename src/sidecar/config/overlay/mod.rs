@@ -211,10 +211,11 @@ impl Record {
 }
 
 impl RecordStatus {
-    /// Returns whether the record is a route or rule that others leave no request to.
-    pub fn is_shadowed(&self) -> bool {
-        let Self::Applied(warnings) = self else { return false };
-        warnings.items().iter().any(|item| [codes::SHADOWED, codes::SHADOWED_RULE].contains(&item.code))
+    /// If the record is a route or rule that another leaves no request to, returns words that name that one.
+    pub fn shadowed_by(&self) -> Option<&str> {
+        let Self::Applied(warnings) = self else { return None };
+        let mut items = warnings.items().iter();
+        items.find(|item| [codes::SHADOWED, codes::SHADOWED_RULE].contains(&item.code))?.label.as_deref()
     }
 
     /// Returns the reason for the rejection in one line; `None` if the record is not rejected.

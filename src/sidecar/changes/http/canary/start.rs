@@ -2,13 +2,16 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
+
 use super::{instances::Instances, parse_millis};
 use crate::{
-    backend::{MinuteCounts, SharedBackend},
+    backend::{MinuteCounts, SharedBackend, Silence},
     core::{
         canary::{Canary, CanaryState, OldResults},
         step_analysis::RequestStats,
     },
+    preview::hidden_line,
     stored::read_all,
 };
 use outrigger_admin::{Problem, kv};
@@ -19,6 +22,7 @@ use outrigger_api::{
 use outrigger_config::{Approval, Record, RecordKind, is_version_of};
 use outrigger_rt::clock;
 use outrigger_store::{Level, Store};
+use outrigger_store_core::key::Key;
 use outrigger_types::VersionTags;
 
 /// Returns the canary of `service` that follows the stored one, `previous`, and lines of warnings.
@@ -84,6 +88,24 @@ pub(super) async fn canary(
         canary.before = Some(last_minute(backend, service, &canary).await?);
     }
     Ok((canary, warnings))
+}
+
+/// Lines of warnings about the routes of callers that would keep requests from the canary with this `key` and `text`.
+pub(super) async fn hidden_parts(
+    backend: &Arc<dyn SharedBackend>,
+    store: &Store,
+    key: &Key,
+    text: &Bytes,
+) -> Result<String, Problem> {
+    let mut entries = vec![(key.as_str().to_owned(), text.clone())];
+    for kind in RecordKind::APPLIED {
+        let stored = kv::with_timeout(read_all(store, kind.prefix(), Level::Strong)).await?;
+        let others = stored.into_iter().filter(|(other, _)| other != key);
+        entries.extend(others.map(|(key, entry)| (key.as_str().to_owned(), entry.value)));
+    }
+    let changed = [key.as_str().to_owned()].into();
+    let result = Arc::clone(backend).vote(entries, changed, Silence::Report).await?;
+    Ok(result.poll.hidden.iter().map(hidden_line).collect())
 }
 
 /// The most that this sidecar can approve. The leader of the store checks that.

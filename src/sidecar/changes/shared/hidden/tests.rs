@@ -1,0 +1,92 @@
+//! What hides which entry, at a sidecar that has had no requests.
+
+use super::*;
+use outrigger_config::{Base, ProcessEnvironment, Text};
+
+/// The reasons for the last of `entries`, if the file has these `listeners`.
+fn reasons(listeners: &str, entries: &[(&str, &'static str)]) -> Vec<String> {
+    let file = format!(
+        "version: 1\nservice: {{ name: web, address: '127.0.0.1:1' }}\nmtls: {{ mode: disabled }}\nlisteners: {{ {listeners} }}\n\
+         mesh: {{ node: a, gossip_key: '{}', data_dir: /a, route_by_name: true }}",
+        "0123456789abcdef".repeat(4)
+    );
+    let base = Base::load(&Text::read("a.yaml", file.as_bytes()).unwrap(), &ProcessEnvironment).unwrap();
+    let records: Vec<_> =
+        entries.iter().map(|(key, text)| Record::from_key(key, (*text).into()).unwrap()).collect();
+    let (last, earlier) = records.split_last().unwrap();
+    let (current, proposed) = (base.overlay(earlier).bundle, base.overlay(&records));
+    assert!(proposed.statuses.iter().all(|status| status.reason().is_none()), "{entries:?}");
+    let found = find(&current, (&records, &proposed), &[last.key()].into(), &RecentRequests::default());
+    let joined = total([("web", &found[..])].into_iter());
+    joined.iter().map(|one| format!("{}: {}", one.setting.as_deref().unwrap_or("all"), one.reason)).collect()
+}
+
+const CAPTURED: &str = "transparent: true, dns: '127.0.0.1:15053'";
+
+#[test]
+fn a_route_hides_only_the_changed_keys_of_a_policy_that_it_sets_otherwise() {
+    let route =
+        ("routes/slow", "{ match: { hosts: [pay] }, service: pay, timeout: 5s, retry: { attempts: 0 } }");
+    for (policy, expected) in [
+        ("{ timeout: 1s }", &["timeout: the route `slow` sets its own"][..]),
+        (
+            "{ retry: { attempts: 3, per_try_timeout: 1s } }",
+            &["retry.attempts: the route `slow` sets its own"],
+        ),
+        ("{ timeout: 5s }", &[]),
+        ("{ connect_timeout: 1s }", &[]),
+    ] {
+        assert_eq!(reasons("", &[route, ("policies/pay", policy)]), expected, "{policy}");
+    }
+    assert!(reasons("", &[route, ("policies/cart", "{ timeout: 1s }")]).is_empty());
+}
+
+#[test]
+fn a_subset_or_another_service_hides_a_canary() {
+    for canary in ["{ to: pay-v2, percent: 5 }", "{ to: version=v2, percent: 5 }"] {
+        let with = |route| reasons("", &[("routes/a", route), ("canaries/pay", canary)]);
+        assert!(with("{ match: { hosts: [pay] }, service: pay }").is_empty());
+        assert_eq!(
+            with("{ match: { hosts: [pay] }, service: pay, subset: { version: v1 } }"),
+            ["all: the route `a` chooses instances with `subset`"]
+        );
+        assert_eq!(
+            with("{ match: { hosts: [pay, pay.mesh] }, service: old }"),
+            ["all: the route `a` sends the calls to another service"]
+        );
+    }
+}
+
+#[test]
+fn a_shadowed_route_or_rule_is_told_the_other_one() {
+    let route = "{ match: { hosts: [pay] }, service: pay }";
+    assert_eq!(
+        reasons("", &[("routes/a", route), ("routes/b", route)]),
+        ["all: route `a` matches all of its requests"]
+    );
+    let rules = [
+        ("intentions/a", "{ source: anonymous, action: deny, destination: web }"),
+        ("intentions/b", "{ source: anonymous, action: allow, destination: web }"),
+    ];
+    assert_eq!(reasons("", &rules), ["all: rule `a` takes precedence"]);
+}
+
+#[test]
+fn a_captured_caller_needs_the_long_name_in_a_route() {
+    let short = ("routes/a", "{ match: { hosts: [pay], path: /a }, service: pay }");
+    assert_eq!(
+        reasons(CAPTURED, &[short]),
+        ["all: it lacks `pay.mesh` in `match.hosts`, and callers use that name"]
+    );
+    assert!(reasons("", &[short]).is_empty());
+    assert!(
+        reasons(CAPTURED, &[("routes/b", "{ match: { hosts: [pay.mesh] }, service: pay }"), short])
+            .is_empty()
+    );
+    for route in [
+        "{ match: { hosts: [pay, '*.mesh'] }, service: pay }",
+        "{ match: { hosts: [intranet] }, service: pay }",
+    ] {
+        assert!(reasons(CAPTURED, &[("routes/a", route)]).is_empty(), "{route}");
+    }
+}
