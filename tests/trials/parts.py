@@ -215,6 +215,7 @@ NOT_TRIALS = {
     "harness.unit": "replaces systemctl in trials",
     "tools.kubernetes.app": "an application for trials",
     "tools.kubernetes.cluster": "a cluster for trials",
+    "tools.kubernetes.nodes": "the nodes of that cluster",
     "tools.packages.packages": "builds the packages for their trials",
     "tools.text_order": "writes build/text.order; an old order only costs memory",
 }

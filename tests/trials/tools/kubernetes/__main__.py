@@ -24,9 +24,9 @@ from harness.hosts import ask
 from harness.needs import need_tools
 from harness.processes import end
 from harness.programs import ROOT, outrigger_binary, python_module
-from tools.kubernetes import definitions, guides, images, injection, reach, release, restrictions, site
+from tools.kubernetes import definitions, guides, images, injection, nodes, reach, release, restrictions, site
 from tools.kubernetes.argo import argo_cd
-from tools.kubernetes.cluster import PODS, READY, Api, Json, load_image, need_cluster_tools, until
+from tools.kubernetes.cluster import PODS, READY, Api, Json, need_cluster_tools, until
 from tools.kubernetes.egress import allowed_hosts
 from tools.kubernetes.greed import beyond_the_share, greed
 from tools.kubernetes.mesh_profile import mesh_profile
@@ -37,7 +37,6 @@ from tools.kubernetes.site import (GATEWAY, SERVERS, allow, apply, attempt, call
 
 FIXTURES = ROOT / "tests/fixtures/kubernetes"
 OUTAGE_SECONDS = 120
-CLONE_NEWNET = 0x40000000
 
 
 def three_commands() -> None:
@@ -520,8 +519,8 @@ def restart_sidecar(space: str, name: str) -> None:
         return next(one for one in pods(space, name)[0]["status"]["initContainerStatuses"] if one["name"] == "outrigger")
 
     before = state()
-    run("ctr", "--address", site.folder() / "containerd.sock", "--namespace=k8s.io", "tasks", "kill", "--signal=KILL",
-        before["containerID"].removeprefix("containerd://"))
+    nodes.of_pod(pods(space, name)[0]).run("ctr", "--namespace=k8s.io", "tasks", "kill", "--signal=KILL",
+                                           before["containerID"].removeprefix("containerd://"))
     until(lambda: state()["restartCount"] > before["restartCount"] and state()["ready"], "the sidecar is back")
 
 
@@ -673,16 +672,17 @@ def own_cluster() -> Iterator[Path]:
 
 
 def enter(folder: Path) -> None:
-    """Moves this process to the cluster's network, and gives the cluster the binary."""
+    """Moves this process to the cluster's network, removes the nodes that an earlier run has left, and loads the binary."""
     until((folder / READY).exists, f"a cluster runs in {folder}", 600)
     with open(f"/proc/{(folder / 'pid').read_text(encoding='utf-8')}/ns/net", "rb") as network:
-        check(ctypes.CDLL(None).setns(network.fileno(), CLONE_NEWNET) == 0, "the trial is in the cluster's network")
+        check(ctypes.CDLL(None).setns(network.fileno(), nodes.CLONE_NEWNET) == 0, "the trial is in the cluster's network")
     home = Path(tempfile.mkdtemp(dir=folder))
     run("install", "-m755", Path(outrigger_binary()).resolve(), home / "outrigger")
-    load_image(folder, images.write_sidecar(home, home / "outrigger"))
     path = f"{home}:{os.environ['PATH']}"
     os.environ.clear()
     os.environ.update(PATH=path, HOME=str(home), KUBECONFIG=str(folder / "kubeconfig"))
+    nodes.remove_all_but(nodes.FIRST)
+    nodes.load_image(images.write_sidecar(home, home / "outrigger"))
 
 
 def main() -> None:

@@ -1,11 +1,12 @@
-"""A Kubernetes of one node, with real pods, in namespaces of its own and without a way out. It runs until it gets a signal;
-then all its processes end, and its directory is removed. Needs root.
+"""A Kubernetes with real pods, in namespaces of its own and without a way out. It starts with one node (nodes.py), and runs until
+it gets a signal; then all its processes end, and its directory is removed. Needs root.
 
     run.py tools.kubernetes.cluster /tmp/cluster &
     run.py kubernetes --cluster /tmp/cluster --only services
     nsenter --net --target "$(cat /tmp/cluster/pid)" kubectl --kubeconfig /tmp/cluster/kubeconfig get pods -A
 
-With their defaults, kubelet and kube-proxy write settings of the machine's kernel. Here they cannot: see MOUNTS and KUBELET."""
+With their defaults, kubelet and kube-proxy write settings of the machine's kernel. Here they cannot: see ISOLATION, and KUBELET
+in nodes.py."""
 
 import contextlib
 import http.client
@@ -28,7 +29,8 @@ from harness.needs import need_root, need_tools
 from harness.programs import python_module
 from tools.kubernetes import images
 
-NODE, PODS, SERVICES, BRIDGE = "10.244.0.1", "10.244.0.0/24", "10.96.0.0/16", "br0"
+# The address of the first node, and the pods of all.
+NODE, PODS, SERVICES, BRIDGE = "10.244.0.1", "10.244.0.0/16", "10.96.0.0/16", "br0"
 TOOLS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet", "kube-proxy", "kubectl", "helm",
          "containerd", "ctr", "runc", "/usr/lib/cni/bridge", "dnsmasq", "busybox", "xtables-nft-multi", "nft", "ip", "curl",
          "openssl", "unshare", "nsenter", str(images.PYTHON))
@@ -41,10 +43,9 @@ WATCHED = [*(f"/proc/sys/{name}" for name in WANTED), "/proc/sys/net/netfilter/n
            "/proc/sys/net/ipv4/conf/all/route_localnet", "/proc/sys/kernel/hostname"]
 HIDDEN = ("/run", "/var/log", "/var/lib", "/opt")
 # Of the kernel's settings, only those of the new network stay writable. `unshare` has made all mounts private, so they are
-# shared with the pods only.
-MOUNTS = f"""
+# shared with the pods only. For the control plane, and again for each node.
+ISOLATION = f"""
     mount --make-rshared /
-    hostname node
     mount -t sysfs sysfs /sys; mount -t cgroup2 cgroup2 /sys/fs/cgroup
     mount --bind /dev/null /etc/resolv.conf
     for folder in {" ".join(HIDDEN)}; do mount -t tmpfs tmpfs $folder; done
@@ -52,34 +53,17 @@ MOUNTS = f"""
     for pair in {" ".join(f"{name}={value}" for name, value in WANTED.items())}; do
         file=/run/$(basename "${{pair%=*}}"); echo "${{pair#*=}}" >"$file"; mount --bind "$file" "/proc/sys/${{pair%=*}}"
     done
-    ip link set lo up
+    ip link set lo up; echo 1 >/proc/sys/net/ipv4/ip_forward
+"""
+CONTROL_PLANE = f"""{ISOLATION}
+    hostname cluster
     ip link add {BRIDGE} address 02:00:00:00:00:01 type bridge; ip address add {NODE}/24 dev {BRIDGE}; ip link set {BRIDGE} up
 """
-KUBELET = {
-    "apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration",
-    # These four keep it away from the machine's settings and cgroups.
-    "protectKernelDefaults": True, "cgroupsPerQOS": False, "enforceNodeAllocatable": [], "oomScoreAdj": 0,
-    "authentication": {"anonymous": {"enabled": True}, "webhook": {"enabled": False}}, "authorization": {"mode": "AlwaysAllow"},
-    "failSwapOn": False, "localStorageCapacityIsolation": False, "imageGCHighThresholdPercent": 100,
-    "evictionHard": {"memory.available": "1Mi"}, "syncFrequency": "5s", "clusterDNS": [NODE], "clusterDomain": "cluster.local",
-}
-CONTAINERD = """version = 2
-root = "{folder}/containerd"
-grpc = {{ address = "{folder}/containerd.sock" }}
-[plugins."io.containerd.grpc.v1.cri"]
-sandbox_image = "{pause}"
-disable_cgroup = true
-disable_apparmor = true
-restrict_oom_score_adj = true
-cni = {{ bin_dir = "/usr/lib/cni", conf_dir = "{folder}/cni" }}
-"""
-NETWORK = {"cniVersion": "0.4.0", "name": "pods", "plugins": [{
-    "type": "bridge", "bridge": BRIDGE, "isGateway": True, "hairpinMode": True,
-    "ipam": {"type": "host-local", "subnet": PODS, "routes": [{"dst": "0.0.0.0/0"}]}}]}
 AUDIT = {"apiVersion": "audit.k8s.io/v1", "kind": "Policy", "omitStages": ["RequestReceived"],
          "rules": [{"level": "Metadata", "userGroups": ["system:serviceaccounts"]}]}
 # Files in the cluster's directory. The API server is down while the second exists.
 READY, API_STOPPED = "ready", "api-stopped"
+WITHOUT_ELECTION = ("--kubeconfig=kubeconfig", "--leader-elect=false", "--secure-port=0")
 INSIDE = "OUTRIGGER_INSIDE_CLUSTER"
 
 Json = dict[str, Any]
@@ -182,12 +166,6 @@ def start(*command: str) -> subprocess.Popen[bytes]:
         return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
 
-def load_image(folder: Path, archive: Path) -> None:
-    subprocess.run(["ctr", "--address", folder / "containerd.sock", "--namespace=k8s.io", "images", "import", archive],
-                   stdout=subprocess.DEVNULL, check=True)
-    archive.unlink()
-
-
 def write_files(folder: Path) -> None:
     token = secrets.token_hex(16)
     server = {"server": f"https://{NODE}:6443", "certificate-authority": f"{folder}/certs/apiserver.crt"}
@@ -198,13 +176,7 @@ def write_files(folder: Path) -> None:
                        "clusters": [{"name": "trial", "cluster": server}],
                        "users": [{"name": "admin", "user": {"token": token}}]},
         "audit.json": AUDIT,
-        "cni/10.conflist": NETWORK,
-        "containerd.toml": CONTAINERD.format(folder=folder, pause=images.PAUSE),
-        "resolv.conf": f"nameserver {NODE}\n",
-        "kubelet.json": KUBELET | {"resolvConf": f"{folder}/resolv.conf", "volumePluginDir": f"{folder}/flex",
-                                   "containerRuntimeEndpoint": f"unix://{folder}/containerd.sock"},
     }
-    (folder / "cni").mkdir()
     for name, content in files.items():
         (folder / name).touch(0o600)
         (folder / name).write_text(content if isinstance(content, str) else json.dumps(content), encoding="utf-8")
@@ -219,7 +191,13 @@ def start_api_server() -> subprocess.Popen[bytes]:
                  "--service-account-issuer=https://kubernetes.default.svc", "--service-account-key-file=accounts.key",
                  "--service-account-signing-key-file=accounts.key", "--kubelet-preferred-address-types=InternalIP",
                  *(policy if has_policy else ()), "--enable-admission-plugins=OwnerReferencesPermissionEnforcement",
-                 "--audit-policy-file=audit.json", "--audit-log-path=audit.log")
+                 "--allow-privileged", "--audit-policy-file=audit.json", "--audit-log-path=audit.log")
+
+
+def start_controllers(folder: Path) -> subprocess.Popen[bytes]:
+    return start("kube-controller-manager", *WITHOUT_ELECTION, "--service-account-private-key-file=accounts.key",
+                 "--kube-api-qps=200", "--root-ca-file=certs/apiserver.crt", f"--flex-volume-plugin-dir={folder}/flex",
+                 "--controllers=*,-endpoints-controller")
 
 
 def inside(folder: Path) -> None:
@@ -230,32 +208,24 @@ def inside(folder: Path) -> None:
     start("etcd", "--data-dir=etcd", "--listen-client-urls=http://127.0.0.1:2379",
           "--advertise-client-urls=http://127.0.0.1:2379", "--listen-peer-urls=http://127.0.0.1:2380")
     api_server = start_api_server()
-    start("containerd", "--config=containerd.toml")
-    for archive in images.write_fixed(folder):
-        load_image(folder, archive)
     until(lambda: api.has("/readyz"), "the API server is ready", 300)
-    common = ("--kubeconfig=kubeconfig", "--leader-elect=false", "--secure-port=0")
-    # In a real cluster the controller manager ends with its lease when the API server is away, and the next one gives each node
-    # a new grace period. This one runs on. With the default of 50 s it would blame the node for the outage, and mark all pods as
-    # not ready as soon as it can.
-    start("kube-controller-manager", *common, "--service-account-private-key-file=accounts.key", "--kube-api-qps=200",
-          "--root-ca-file=certs/apiserver.crt", f"--flex-volume-plugin-dir={folder}/flex",
-          "--controllers=*,-endpoints-controller", "--node-monitor-grace-period=1h")
-    start("kube-scheduler", *common)
-    start("kube-proxy", "--kubeconfig=kubeconfig", "--proxy-mode=iptables", "--conntrack-max-per-core=0", "--oom-score-adj=0",
-          f"--cluster-cidr={PODS}")
-    start("kubelet", "--config=kubelet.json", "--kubeconfig=kubeconfig", f"--root-dir={folder}/kubelet",
-          f"--cert-dir={folder}/kubelet/pki", f"--node-ip={NODE}")
+    controllers = start_controllers(folder)
+    start("kube-scheduler", *WITHOUT_ELECTION)
     threading.Thread(target=Names(api).serve, daemon=True).start()
-    for path in ("/api/v1/nodes/node", "/api/v1/namespaces/default/serviceaccounts/default"):
-        until(lambda: api.has(path), f"{path} exists", 300)
+    subprocess.run(python_module("tools.kubernetes.nodes"), env=os.environ | {"KUBECONFIG": f"{folder}/kubeconfig"}, check=True)
+    until(lambda: api.has("/api/v1/namespaces/default/serviceaccounts/default"), "the controllers run", 300)
     Path(READY).touch()
     while True:
         time.sleep(0.5)
         if Path(API_STOPPED).exists():
             api_server.kill()
+            # In a real cluster the controller manager ends with its lease, and the next one gives each node a new grace period.
+            # One that ran on would blame the nodes for the outage, and mark all pods as not ready.
+            controllers.kill()
         elif api_server.poll() is not None:
             api_server = start_api_server()
+        elif controllers.poll() is not None and api.has("/readyz"):
+            controllers = start_controllers(folder)
 
 
 def need_cluster_tools() -> None:
@@ -277,15 +247,15 @@ def outside(folder: Path) -> None:
     group.mkdir()
     # The shell stays process 1, and collects orphans.
     command = ["setpriv", "--pdeathsig=KILL", "unshare", "--net", "--mount", "--ipc", "--uts", "--cgroup", "--pid",
-               "--kill-child", "--mount-proc", "bash", "-ec", f'{MOUNTS} "$@"; exit', "cluster",
+               "--kill-child", "--mount-proc", "bash", "-ec", f'{CONTROL_PLANE} "$@"; exit', "cluster",
                *python_module("tools.kubernetes.cluster"), str(folder)]
     child = subprocess.Popen(command, env=os.environ | {INSIDE: "1"}, preexec_fn=lambda: (group / "cgroup.procs").write_text("0"))
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda *_: child.kill())
     (folder / "pid").write_text(str(child.pid), encoding="utf-8")
     if child.wait() > 0:
-        for log in folder.glob("*.log"):
-            print(f"--- {log.name}\n{log.read_text(encoding='utf-8', errors='replace')[-1500:]}")
+        for log in (*folder.glob("*.log"), *folder.glob("nodes/*/log/*.log")):
+            print(f"--- {log.relative_to(folder)}\n{log.read_text(encoding='utf-8', errors='replace')[-1500:]}")
     until(lambda: "populated 0" in (group / "cgroup.events").read_text(encoding="utf-8"), "all its processes end", 60)
     for path, _, _ in os.walk(group, topdown=False):
         os.rmdir(path)

@@ -23,7 +23,8 @@ from harness.programs import ROOT
 from harness.releases import LAST, last_release
 from sidecar.monitoring.files import panel_queries
 from tools.kubernetes import definitions, images, site
-from tools.kubernetes.cluster import NODE, Json, load_image, until
+from tools.kubernetes.cluster import NODE, Json, until
+from tools.kubernetes.nodes import load_image
 from tools.kubernetes.site import (SERVERS, allow, apply, attempt, execute, expect, get, kubectl, name_of, namespace,
                                    no_request_fails, pod, pods, ready, run, service, thing)
 
@@ -168,7 +169,7 @@ def load_program(manifest: str, *programs: Path) -> None:
     name = re.findall(r"image: (\S+)", (ROOT / "examples/kubernetes" / manifest).read_text(encoding="utf-8"))[0]
     # Some programs need the loader, although `ldd` calls them static.
     files = images.busybox() | images.programs(*programs) | images.libraries(images.which("sh"))
-    load_image(site.folder(), images.write(desk(), name, files, [f"/usr/bin/{programs[0].name}"], "65534:65534"))
+    load_image(images.write(desk(), name, files, [f"/usr/bin/{programs[0].name}"], "65534:65534"))
 
 
 def ingress() -> None:
@@ -378,7 +379,7 @@ def upgrade() -> None:
     run("git", "archive", f"--output={old}/chart.tar", LAST, "deploy/helm/outrigger")
     run("tar", "-C", old, "-xf", old / "chart.tar")
     run("install", "-m755", PROGRAMS["last"], old / "outrigger")
-    load_image(site.folder(), images.write_sidecar(old, old / "outrigger", f"outrigger:{LAST}"))
+    load_image(images.write_sidecar(old, old / "outrigger", f"outrigger:{LAST}"))
     site.shell(f"cd {old}; {site.commands('Install')[0]} --set image.tag={LAST}")
     namespace("prod")
     # `client` keeps the old sidecar, so each pair of releases is caller and callee at some time.

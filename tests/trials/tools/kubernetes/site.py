@@ -4,13 +4,10 @@ import contextlib
 import functools
 import http.client
 import json
-import os
 import re
 import secrets
-import socket
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Iterator
 from datetime import datetime
@@ -18,9 +15,10 @@ from pathlib import Path
 
 from harness.checks import check
 from harness.programs import ROOT
-from tools.kubernetes import definitions, images
+from tools.kubernetes import definitions, images, wire
 from tools.kubernetes.app import MARK
 from tools.kubernetes.cluster import API_STOPPED, Api, Json, until
+from tools.kubernetes.nodes import folder
 
 PAGE = ROOT / "docs/guides/operate/kubernetes.md"
 GATEWAY = "gateway.networking.k8s.io"
@@ -35,10 +33,6 @@ Moment = tuple[float, str, str]
 STEPS: list[Moment] = []
 # Seconds before and after the first failed request that a timeline shows. Kubernetes may act a minute after the cause.
 BEFORE_FAILURE, AFTER_FAILURE = 90, 30
-
-
-def folder() -> Path:
-    return Path(os.environ["KUBECONFIG"]).parent
 
 
 def get(path: str) -> Json:
@@ -230,7 +224,7 @@ def timeline(failed: Responses, space: str) -> str:
 
 
 def cluster_moments() -> Iterator[Moment]:
-    """Events, and the last change of the readiness of the node and of each pod, and of each EndpointSlice."""
+    """Events, and the last change of the readiness of each node and pod, and of each EndpointSlice."""
     for event in get("/api/v1/events").get("items", []):
         about = event["involvedObject"]
         for at in {event.get(key) for key in ("firstTimestamp", "lastTimestamp", "eventTime")}:
@@ -269,36 +263,9 @@ def seconds(timestamp: str) -> float:
     return datetime.fromisoformat(timestamp).timestamp()
 
 
-@contextlib.contextmanager
-def plaintext() -> Iterator[list[bytes]]:
-    """Collects the packets between pods that show a request or a response."""
-    seen: list[bytes] = []
-    done = threading.Event()
-
-    def collect() -> None:
-        # On a busy machine, gossip alone leaves no pause.
-        deadline = float("inf")
-        while time.monotonic() < deadline:
-            if done.is_set():
-                deadline = min(deadline, time.monotonic() + 2)
-            try:
-                packet, (interface, *_) = capture.recvfrom(65536)
-                if interface != "lo" and MARK.encode() in packet:
-                    seen.append(packet)
-            except TimeoutError:
-                if done.is_set():
-                    return
-
-    all_protocols = socket.htons(3)
-    with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, all_protocols) as capture:
-        capture.settimeout(0.01)
-        thread = threading.Thread(target=collect)
-        thread.start()
-        try:
-            yield seen
-        finally:
-            done.set()
-            thread.join()
+def plaintext() -> contextlib.AbstractContextManager[list[bytes]]:
+    """Collects the packets between pods that show a request or a response, on all nodes and between them."""
+    return wire.packets_with(MARK.encode())
 
 
 @contextlib.contextmanager
@@ -337,7 +304,7 @@ def reset() -> None:
 
 
 def volume() -> Json:
-    """A directory of the node. Unlike `hostPath`, `local` gets the pod's `fsGroup`, as disks do."""
+    """A directory that all nodes have, like a disk in a network. Unlike `hostPath`, `local` gets the pod's `fsGroup`."""
     path = folder() / f"volume-{secrets.token_hex(4)}"
     path.mkdir()
     anywhere = {"nodeSelectorTerms": [{"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "Exists"}]}]}
