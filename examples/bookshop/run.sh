@@ -17,8 +17,8 @@ done
 # start SERVICE NODE APPLICATION NUMBER [OPTION…]
 start() {
     local port=$((9000 + $4)) offset=$(($4 * 100))
-    OUTRIGGER_DIR=$PWD/edge outrigger invite "$1" >"$2.invitation"
-    outrigger join 127.0.0.1:15012 --token-file "$2.invitation" --restrict-admin --dir "$2" --node "$2" --port-offset "$offset" \
+    OUTRIGGER_DIR=$PWD/edge outrigger invite "$1" --out "$2.token" &>"$2.invite.log"
+    outrigger join 127.0.0.1:15012 --token-file "$2.token" --restrict-admin --dir "$2" --node "$2" --port-offset "$offset" \
         --app "127.0.0.1:$port" "${@:5}" >/dev/null
     http_proxy=127.0.0.1:$((15001 + offset)) no_proxy='' python3 "$app" "$3" "$port" &>"$2.app.log" &
     outrigger run --dir "$2" &>"$2.log" &
