@@ -9,7 +9,9 @@ use super::{
     report::{Report, warning},
     tree::Node,
 };
-use outrigger_policy::route::{HostPattern, RequestView, RouteMatch, RouteParams, RouteTable};
+use outrigger_policy::route::{
+    HostPattern, OUTBOUND_LISTENER, RequestView, RouteMatch, RouteParams, RouteTable,
+};
 use outrigger_snapshot::MESH_DOMAIN;
 
 impl Config {
@@ -21,7 +23,8 @@ impl Config {
         table: &RouteTable,
         is_called: impl Fn(&str) -> bool,
     ) -> Vec<String> {
-        if self.directory.by_name.is_none() {
+        // Visitors call no service by its name.
+        if self.directory.by_name.is_none() || !route.matcher.is_on(OUTBOUND_LISTENER) {
             return Vec::new();
         }
         // DNS has only the long names.

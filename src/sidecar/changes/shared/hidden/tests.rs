@@ -72,6 +72,22 @@ fn a_shadowed_route_or_rule_is_told_the_other_one() {
 }
 
 #[test]
+fn a_route_for_visitors_misses_no_name_and_hides_only_what_concerns_its_own_requests() {
+    let listeners = &format!("{CAPTURED}, http: [{{ name: public, address: '0.0.0.0:80' }}]");
+    let published =
+        ("routes/a", "{ listeners: [public], match: { hosts: [pay] }, service: pay, timeout: 5s }");
+    let inside = ("routes/b", "{ match: { hosts: [pay, pay.mesh] }, service: pay }");
+    let diverted = ("routes/a", "{ listeners: [public], match: { hosts: [pay] }, service: old }");
+    let policy = ("policies/pay", "{ timeout: 1s }");
+    for entries in [&[published][..], &[published, inside], &[diverted, policy]] {
+        assert_eq!(reasons(listeners, entries), [""; 0], "{entries:?}");
+    }
+    assert_eq!(reasons(listeners, &[published, policy]), ["timeout: the route `a` sets its own"]);
+    let second = ("routes/b", published.1);
+    assert_eq!(reasons(listeners, &[published, second]), ["all: route `a` matches all of its requests"]);
+}
+
+#[test]
 fn a_captured_caller_needs_the_long_name_in_a_route() {
     let short = ("routes/a", "{ match: { hosts: [pay], path: /a }, service: pay }");
     assert_eq!(
