@@ -229,6 +229,10 @@ fn mistakes_about_entry_points_have_one_finding_each() {
     let exposed = proxy("http: [{ name: all, address: \"0.0.0.0:81\", service: web }]", "{ service: web }");
     let text = parse(&exposed).map(drop).unwrap_err().render_text(Style::Plain);
     assert!(text.contains("{ listeners: [all], service: web }"), "{text}");
+    let narrowed =
+        proxy(&local.replace("service: web", "service: web, subset: { v: 2 }"), "{ service: web }");
+    let text = parse(&narrowed).map(drop).unwrap_err().render_text(Style::Plain);
+    assert!(text.contains("move it to a route") && findings_of(&narrowed).len() == 1, "{text}");
 }
 
 #[test]

@@ -50,6 +50,18 @@ async fn a_service_and_external_authorization_use_only_their_subsets() {
 }
 
 #[tokio::test]
+async fn a_local_port_reaches_a_subset_through_the_route_for_its_name() {
+    let port = json!({ "name": "new", "address": "127.0.0.1:0", "service": "api-v1" });
+    let route = json!({ "match": { "hosts": ["api-v1"] }, "service": "api", "subset": { "version": "v1" } });
+    let apps = two_versions().await;
+    let sidecar = sidecar(&apps, json!({ "listeners": { "http": [port] }, "routes": [route] })).await;
+    let port = super::entry_points::address(&sidecar, "new").await;
+    for _ in 0..20 {
+        assert_eq!(get(port, "h", "/").await.text(), "v1");
+    }
+}
+
+#[tokio::test]
 async fn an_instance_counts_under_its_new_version_after_a_reload_and_the_other_series_go_on() {
     let own = App::with_body("own").await;
     let service = json!({ "name": "web", "address": own.endpoint(), "tags": { "version": "old" } });

@@ -50,6 +50,20 @@ pub(super) fn read(node: &Node, bound: &mut Vec<BindAddress>, report: &mut Repor
     let mut names: HashMap<Arc<str>, Span> = HashMap::new();
     let mut listeners = Vec::new();
     for item in list(node, "listeners", report).unwrap_or_default() {
+        if let Some(subset) = item.entry("subset") {
+            error(
+                codes::CHOICE,
+                subset.key_span,
+                "an HTTP listener leaves the choice of instances to its routes",
+            )
+            .label("move it to a route")
+            .help(
+                "for a local port, write `service: pay-v2`, and add to `routes`: \
+                     `{ match: { hosts: [pay-v2] }, service: pay, subset: { version: v2 } }`",
+            )
+            .add_to(report);
+            continue;
+        }
         let Some(fields) = Fields::open(item, ENTRY_POINT.section, report) else { continue };
         let mut listener = EntryPointParams {
             name: "".into(),
