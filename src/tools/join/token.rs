@@ -84,6 +84,8 @@ fn parse(text: &str) -> Result<JoinToken, Failure> {
         return Err(Failure::new(exit::USAGE, error).with_hint(PIN_HINT));
     }
     let text = text.rsplit_once("--token").map_or(text, |(_, token)| token);
+    // The line of `invite` may go on with options.
+    let text = text.split_once("--").map_or(text, |(token, _)| token);
     let text = text.replace(|c: char| c.is_whitespace() || "\"'".contains(c), "");
     text.parse().map_err(|_| {
         let error =
@@ -103,9 +105,8 @@ mod tests {
         let token = format!("ort1.{}.{}.{}", "1a".repeat(8), "2b".repeat(32), "3c".repeat(32));
         assert_eq!(token.len(), 151);
         let wrapped = format!("{}\r\n  {}\r\n", &token[..80], &token[80..]);
-        for text in
-            [wrapped, format!("\"{token}\""), format!("outrigger join 10.0.0.1:15012 --token {token}\n")]
-        {
+        let line = |rest| format!("outrigger join 10.0.0.1:15012 --token {token}{rest}\n");
+        for text in [wrapped, format!("\"{token}\""), line(""), line(" --restrict-admin")] {
             assert_eq!(parse(&text).unwrap().reveal(), token);
         }
         for length in 0..token.len() {
