@@ -28,7 +28,7 @@ use outrigger_process::{
 };
 use outrigger_rpc::Refusal;
 use outrigger_store::{Store, backend::digest};
-use outrigger_store_core::key::Revision;
+use outrigger_store_core::{bootstrap::StoreId, key::Revision};
 
 /// Question to a member: its copy from before the restore.
 pub const RECOLLECTION_METHOD: &str = "shared/before-restore";
@@ -75,6 +75,10 @@ pub async fn recollect(
     store: Option<&Store>,
 ) -> Result<Option<Recollection>, Problem> {
     let (witnesses, mut unanswered) = survey(state, calls).await;
+    // A store in its first epoch was never restored, so there is no reason to wait for members that are away.
+    if witnesses.is_empty() && store.and_then(Store::id).is_some_and(|id| StoreId(id).epoch() == 0) {
+        return Ok(None);
+    }
     let unseen = cut_off::unseen(&calls.view(), store).await;
     unanswered.extend(unseen.iter().flatten().map(|(_, facts)| facts.node.to_string()));
     unanswered.sort();
