@@ -171,4 +171,4 @@ def etcd() -> None:
             until(lambda: all_write(alive), "the other members have a leader")
             failed = [said for _ in range(30) if (said := put(site.servers)) != "OK"]
             site.expect(not failed, f"with a dead {what}, {len(failed)} of 30 `etcdctl put` fail", failed[:1])
-        site.status_mends("etcd", ETCD_PEERS, lambda: all_write(alive))
+        site.status_mends("etcd", ETCD_PEERS, lambda: all_write(alive), powered_off=dead)

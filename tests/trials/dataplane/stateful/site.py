@@ -148,11 +148,20 @@ class Site:
         if not holds:
             self.failures.append(what)
 
-    def status_mends(self, caller: str, port: int, works: Callable[[], object]) -> None:
+    def change_access(self, line: str, powered_off: Node | None) -> None:
+        """A machine without power looks like one that is cut off and keeps its rules. The command must name it, and no other."""
+        if powered_off is None:
+            self.web.run(line)
+            return
+        done = self.web.tries(line)
+        named = re.findall(r"^  (\S+): ", done.stderr, re.MULTILINE)
+        check(done.returncode == 8 and named == [powered_off.name], f"`{line}` says that {powered_off.name} may lack it", done)
+
+    def status_mends(self, caller: str, port: int, works: Callable[[], object], powered_off: Node | None = None) -> None:
         """Removes the rule that allows `caller`. `works` makes calls that need the rule, or looks at their result."""
         if DIRECT:
             return
-        self.web.run(f"outrigger intentions rm {caller}/{self.service}")
+        self.change_access(f"outrigger intentions rm {caller}/{self.service}", powered_off)
         until(lambda: not works(), f"without its rule, {caller} cannot call {self.service}")
         status = ""
 
@@ -166,7 +175,7 @@ class Site:
 
         found = until(command, f"`status --all` names {caller}, port {port} and a command", lambda: status)[1]
         self.expect(f"--only intentions/{caller}/{self.service}" in status, "`status --all` names the removed rule", status)
-        self.web.run(found)
+        self.change_access(found, powered_off)
         until(works, f"`{found}` mends it")
         check(True, f"`status --all` names {caller} and port {port}, and `{found}` mends it")
 
