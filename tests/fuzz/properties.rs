@@ -75,6 +75,7 @@ pub(crate) const ALL: [Property; 41] = [
     ("held_syn", held_syn),
     ("netlink", netlink),
     ("firewall_listing", firewall_listing),
+    ("pod_request", pod_request),
     ("first_line", first_line),
     ("path", path),
     ("trace", trace),
@@ -409,6 +410,18 @@ pub(crate) fn firewall_listing(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
     for rule in outrigger_iptables::listing::read(&text) {
         assert!(rule.contains("OUTRIGGER") && text.lines().any(|line| line == rule), "{rule}");
+    }
+}
+
+/// Reads a pod's request to the agent of its node: an accepted option has only ports as its value.
+pub(crate) fn pod_request(input: &[u8]) {
+    let Ok(request) = String::from_utf8_lossy(input).parse::<outrigger_iptables::node::Request>() else {
+        return;
+    };
+    for option in request.options {
+        let (name, value) = option.split_once('=').unwrap_or((&option, ""));
+        assert!(name.starts_with("--") && name != "--config", "{option}");
+        assert!(value.chars().all(|c| c.is_ascii_digit() || ",-+".contains(c)), "{option}");
     }
 }
 

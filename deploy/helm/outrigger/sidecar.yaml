@@ -14,7 +14,7 @@ large: { cpu: "1", memory: "512Mi" }
 # The command of a sidecar that preserves the addresses of callers.
 preserveSource: [/usr/lib/outrigger/setpriv, "--inh-caps=+net_raw", "--ambient-caps=+net_raw", /usr/bin/outrigger]
 
-# Absent without capture.
+# Absent without capture. With the agent of the node it is absent too, and the sidecar gets its options in `--ask-node`.
 rules:
   name: outrigger-rules
   args: [iptables, apply, "--redirect-ssh", "--redirect-dns"]

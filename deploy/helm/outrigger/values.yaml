@@ -23,6 +23,17 @@ machines:
   # Whether pods resolve NAME.mesh for the services outside the cluster. The servers then keep Services in the namespace `mesh`.
   names: true
 
+# A DaemonSet that redirects the connections of new pods, so that they need no privileged init container, and pass the Pod Security
+# level `restricted`. It has a namespace of its own, `outrigger-nodes`, because it has the rights of root on its node.
+nodeAgent:
+  enabled: false
+  resources:
+    requests: { cpu: 10m, memory: 32Mi }
+  # Secrets in `outrigger-nodes`.
+  imagePullSecrets: []
+  # It runs on all Linux nodes with these labels. On other nodes, pods with a sidecar do not start.
+  nodeSelector: {}
+
 sidecar:
   # Added to the requests in sidecar.yaml, for both injected containers. In a `Guaranteed` pod, the limits are also the requests.
   # The annotation outrigger.dev/resources of a pod overrides them.

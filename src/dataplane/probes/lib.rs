@@ -14,7 +14,10 @@ mod tests;
 
 use std::{
     net::{IpAddr, SocketAddr},
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use http::{Method, Request, Response, StatusCode, header};
@@ -24,6 +27,7 @@ pub use self::{
     kubelet::{Kubelet, NODE_VARIABLE},
     probe::{HOOK_TIMEOUT_SECONDS, PATH_PREFIX, Probe, Protocol, VARIABLE},
 };
+use outrigger_types::Live;
 
 /// The probes of this pod.
 #[derive(Debug, Default)]
@@ -32,6 +36,8 @@ pub struct Probes {
     all: Vec<(Probe, AtomicBool)>,
     /// Only it may run a hook.
     pub kubelet: Kubelet,
+    /// Why the sidecar has not started; `None` once it has.
+    obstacle: Option<Arc<Live<String>>>,
 }
 
 /// The connection must be closed without a response. For a hook, the kubelet takes any response for a success.
@@ -46,7 +52,13 @@ impl Probes {
     /// If it is no list of [`Probe`]s in JSON.
     pub fn parse(text: &str, kubelet: Kubelet) -> Result<Self, serde_json::Error> {
         let probes: Vec<Probe> = if text.is_empty() { Vec::new() } else { serde_json::from_str(text)? };
-        Ok(Self { all: probes.into_iter().map(|probe| (probe, AtomicBool::new(false))).collect(), kubelet })
+        let all = probes.into_iter().map(|probe| (probe, AtomicBool::new(false))).collect();
+        Ok(Self { all, kubelet, obstacle: None })
+    }
+
+    /// For a sidecar that cannot start yet: its own probe fails, and the pod's event has the present `reason`.
+    pub fn waiting(reason: Arc<Live<String>>) -> Self {
+        Self { obstacle: Some(reason), ..Self::default() }
     }
 
     /// Runs the probe that `request` names against `own`, the address at which the request arrived. `None` if it names
@@ -66,6 +78,9 @@ impl Probes {
         if request.uri().path().starts_with(CAUSE_PREFIX) {
             return Some(Err(NoResponse));
         }
+        if let Some(reason) = self.obstacle.as_ref().filter(|_| claims_probe) {
+            return Some(redirect_to_cause(&reason.load()));
+        }
         let name =
             request.uri().path().strip_prefix(PATH_PREFIX).filter(|_| request.method() == Method::GET)?;
         let (probe, was_failing) = self.all.iter().find(|(probe, _)| probe.name == name)?;
@@ -83,7 +98,9 @@ impl Probes {
             Ok(()) => (StatusCode::OK, "passed\n"),
             Err(ProbeError::Status(status)) if status.as_u16() >= 400 => (status, FAILED),
             Err(_) if probe.is_hook() => return Some(Err(NoResponse)),
-            Err(error) if claims_probe && self.kubelet.is_at(peer) => return Some(redirect_to_cause(&error)),
+            Err(error) if claims_probe && self.kubelet.is_at(peer) => {
+                return Some(redirect_to_cause(&error.to_string()));
+            }
             Err(_) => (StatusCode::SERVICE_UNAVAILABLE, FAILED),
         };
         let mut response = Response::new(text.to_owned());
@@ -94,8 +111,7 @@ impl Probes {
 
 /// The event of a failed probe has neither the body nor the reason phrase of a response, but it has the URL of a request
 /// that got no response. So the kubelet is sent to a path that spells the cause, and gets no response there.
-fn redirect_to_cause(error: &ProbeError) -> Result<Response<String>, NoResponse> {
-    let cause = error.to_string();
+fn redirect_to_cause(cause: &str) -> Result<Response<String>, NoResponse> {
     let words = cause.split(|c: char| !c.is_ascii_alphanumeric() && !".:,".contains(c));
     let words: Vec<_> = words.filter(|word| !word.is_empty()).take(MAX_CAUSE_WORDS).collect();
     Response::builder()

@@ -32,6 +32,10 @@ pub(super) struct RunArgs {
     /// Log level, such as `debug` or `info,outrigger::proxy=debug`; overrides the configuration
     #[arg(long, value_name = "LEVEL")]
     log_level: Option<String>,
+    /// For a pod without privileges: first wait until the agent of its node has applied the rules with these options of
+    /// `outrigger iptables apply`. Injection sets it
+    #[arg(long, value_name = "OPTIONS", require_equals = true, allow_hyphen_values = true)]
+    ask_node: Option<String>,
     /// Command that starts the application. The sidecar runs it after joining the mesh, and stops it after the drain
     #[arg(last = true)]
     command: Vec<OsString>,
@@ -39,6 +43,9 @@ pub(super) struct RunArgs {
 
 /// Runs the sidecar until a signal arrives.
 pub(super) fn run(args: &RunArgs) -> Result<(), Failure> {
+    if let Some(options) = &args.ask_node {
+        outrigger_join::wait_for_capture(args.dir.as_deref(), options)?;
+    }
     let params = RunParams {
         config: args
             .config

@@ -66,7 +66,10 @@ pub struct InjectArgs {
     /// Keys of the configuration for each sidecar, like `sidecar.settings` of the chart
     #[arg(long, value_name = "YAML")]
     settings: Option<String>,
-    /// Redirect no connections, and set `http_proxy` instead; for namespaces that forbid NET_ADMIN
+    /// Let the agent of the node redirect the connections, so that the pod needs no privileges. Needs `nodeAgent.enabled` in the chart
+    #[arg(long, conflicts_with = "without_capture")]
+    node_agent: bool,
+    /// Redirect no connections, and set `http_proxy` instead; for namespaces that forbid NET_ADMIN, without an agent
     #[arg(long)]
     without_capture: bool,
     /// Fail if a workload is skipped or has an invalid annotation
@@ -122,7 +125,11 @@ impl InjectArgs {
             image: &self.image,
             pull_policy: &self.image_pull_policy,
             join: self.join.clone().unwrap_or_else(|| format!("outrigger.{}.svc", self.servers_namespace)),
-            capture: if self.without_capture { Capture::Off } else { Capture::On },
+            capture: match (self.without_capture, self.node_agent) {
+                (true, _) => Capture::Off,
+                (false, true) => Capture::NodeAgent,
+                (false, false) => Capture::InitContainer,
+            },
             settings: self.settings.as_deref().unwrap_or_default(),
             added: read::yaml(ADDED).map_err(|error| Failure::failed(error.message))?,
             neighbours: Neighbours::among(&documents),

@@ -40,7 +40,7 @@ impl Neighbours {
             .iter()
             .filter_map(|direction| self.isolation(namespace, pod, direction))
             .collect();
-        if capture == Capture::On {
+        if capture != Capture::Off {
             let key = SKIPPED_PORTS[0].0;
             let skipped = ports::ranges(&pod["metadata"]["annotations"][key]).unwrap_or_default();
             let called = self.called_ports(namespace, pod).into_iter();

@@ -43,10 +43,10 @@ pub(crate) fn inject(pod: &mut Node, params: &Params<'_>) -> Vec<String> {
         )]);
     };
     let mut problems = problems::of_any_pod(pod, &params.added);
-    if params.capture == Capture::On {
+    if params.capture != Capture::Off {
         problems.extend(problems::of_capture(pod));
     }
-    if !old.is_null() && (params.capture == Capture::On || !problems.is_empty()) {
+    if !old.is_null() && (params.capture != Capture::Off || !problems.is_empty()) {
         remove_proxy(pod.entry("spec"), &old, params);
     }
     if !problems.is_empty() {
@@ -83,7 +83,7 @@ fn add_sidecar(pod: &mut Node, old: &Node, params: &Params<'_>) {
         variables.push(Node::pair(SETTINGS_VARIABLE, &settings.replace('$', "$$")));
     }
     let mut added = Vec::new();
-    if params.capture == Capture::On {
+    if params.capture != Capture::Off {
         let skipped = ports::ranges(&annotations[SKIPPED_PORTS[0].0]).unwrap_or_default();
         let probes = handlers::redirect(pod.entry("spec"), &skipped);
         if !probes.is_empty() {
@@ -95,7 +95,11 @@ fn add_sidecar(pod: &mut Node, old: &Node, params: &Params<'_>) {
         if annotations[PRESERVE_SOURCE].as_str() == "true" {
             preserve_source(&mut rules, &mut sidecar, params);
         }
-        added.push(rules);
+        if params.capture == Capture::NodeAgent {
+            sidecar.entry("args").list().push(ask_node(&rules));
+        } else {
+            added.push(rules);
+        }
     } else {
         each_container(pod.entry("spec"), |container| {
             if !container["env"].named(PROXY.0).is_null() {
@@ -152,7 +156,9 @@ fn take_sidecar(spec: &mut Node, params: &Params<'_>) -> Result<Node, serde_json
 
 /// Removes the variables that an injection without capture has added, if `old` is from one.
 fn remove_proxy(spec: &mut Node, old: &Node, params: &Params<'_>) {
-    if old.named(params.added["rules"]["name"].as_str()).is_null() {
+    let arguments = old.named(params.added["sidecar"]["name"].as_str())["args"].items();
+    let asks_node = arguments.iter().any(|argument| argument.as_str().starts_with(ASK_NODE));
+    if !asks_node && old.named(params.added["rules"]["name"].as_str()).is_null() {
         each_container(spec, |container| {
             let variables = container.entry("env").list();
             variables.retain(|variable| {
@@ -191,6 +197,12 @@ fn rules(annotations: &Node, mesh_port: Node, params: &Params<'_>) -> Node {
         rules.entry("args").list().push(Node::text(format!("{option}={ports}")));
     }
     rules
+}
+
+/// The option with which the sidecar gets from its node what the container `rules` would do.
+fn ask_node(rules: &Node) -> Node {
+    let options = rules["args"].items().iter().map(Node::as_str).filter(|word| word.starts_with("--"));
+    Node::text(format!("{ASK_NODE}{}", options.collect::<Vec<_>>().join(" ")))
 }
 
 /// The Dockerfile says why the sidecar needs another command and group.
@@ -258,6 +270,8 @@ const PAUSE: u64 = 5;
 pub(crate) const SIDECAR_LABEL: &str = "outrigger.dev/sidecar";
 const EVICTABLE: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
 const STATE_VOLUME: &str = "outrigger-state";
+/// An option, because a sidecar of an earlier release would ignore a variable, and run uncaptured.
+const ASK_NODE: &str = "--ask-node=";
 const CAPTURE_VARIABLE: &str = "OUTRIGGER_CAPTURE";
 const MTLS_VARIABLE: &str = "OUTRIGGER_MTLS";
 const SETTINGS_VARIABLE: &str = "OUTRIGGER_SETTINGS";

@@ -5,10 +5,11 @@ use std::ops::RangeInclusive;
 use crate::node::Node;
 use outrigger_types::kubernetes::{INBOUND_PORT, METRICS_PORT};
 
-/// Whether the firewall of the pod redirects its connections.
+/// Who writes the firewall rules that redirect the connections of the pod.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Capture {
-    On,
+    InitContainer,
+    NodeAgent,
     Off,
 }
 

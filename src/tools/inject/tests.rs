@@ -394,6 +394,31 @@ fn probes_and_hooks_of_the_pod_go_to_the_sidecar() {
 }
 
 #[test]
+fn with_the_node_agent_the_sidecar_asks_for_what_the_init_container_would_do() {
+    for text in fixtures("injected") {
+        let by_container = run(&text, "").unwrap();
+        let by_agent = run(&text, "--node-agent").unwrap();
+        assert!(!by_agent.contains("NET_ADMIN") && !by_agent.contains("outrigger-rules"), "{by_agent}");
+        let (rules, sidecar) = (spec(&text, ""), spec(&text, "--node-agent"));
+        let words = |container: &Node| {
+            container["args"].items().iter().map(Node::as_str).collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(
+            words(sidecar["initContainers"].named("outrigger")).replace("run --ask-node=", "iptables apply "),
+            words(rules["initContainers"].named("outrigger-rules"))
+        );
+        assert_eq!(rules["containers"], sidecar["containers"]);
+        assert_eq!(run(&by_agent, "--node-agent").unwrap(), by_agent);
+        assert_eq!(spec(&by_container, "--node-agent")["containers"], sidecar["containers"]);
+        assert_eq!(
+            names(&spec(&by_container, "--node-agent")["initContainers"]),
+            names(&sidecar["initContainers"])
+        );
+        assert!(!run(&by_agent, "").unwrap().contains("--ask-node"));
+    }
+}
+
+#[test]
 fn without_capture_the_application_gets_a_proxy_unless_it_has_one() {
     let spec = spec(PROBES, WITHOUT_CAPTURE);
     assert_eq!(names(&spec["initContainers"]), ["outrigger", "migrate", "logs"]);

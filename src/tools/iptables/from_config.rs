@@ -32,7 +32,7 @@ use outrigger_types::{DNS_PORT, EndpointAddress};
 
 /// Default ports of the listeners.
 const DEFAULT_INBOUND_PORT: u16 = 15006;
-const DEFAULT_OUTBOUND_PORT: u16 = 15001;
+pub(super) const DEFAULT_OUTBOUND_PORT: u16 = 15001;
 const DEFAULT_METRICS_PORT: u16 = 15020;
 
 /// Combines the flags and the configuration; problems are added to `warnings`.

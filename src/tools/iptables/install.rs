@@ -26,7 +26,8 @@ use outrigger_net::capture::{
 /// # Errors
 /// If the configuration is invalid, or the firewall cannot be changed.
 pub(super) fn apply(args: &RuleArgs, warnings: &mut Vec<String>) -> Result<String, Failure> {
-    let lock = record::lock();
+    // A pod needs no record, and the agent of a node must not collect one for each.
+    let lock = args.mesh_port.is_none().then(record::lock).flatten();
     let modified = record::modified(args);
     let desired = desired_rules(args, warnings).inspect_err(|_| restore_last_boot(args, warnings))?;
     check_sockets(&desired, &Sockets::read(), warnings)?;
@@ -44,7 +45,6 @@ pub(super) fn apply(args: &RuleArgs, warnings: &mut Vec<String>) -> Result<Strin
         stopped_addresses: Vec::new(),
     };
     let summary = rules(&mut record, warnings)?;
-    // A pod needs no record.
     let is_recorded = lock.is_some() || record.rules.request_file.is_some();
     if is_recorded {
         save(&record, warnings);
@@ -67,7 +67,7 @@ pub(super) fn apply(args: &RuleArgs, warnings: &mut Vec<String>) -> Result<Strin
 
 /// Tests the rules of `record`, and warns of what is wrong.
 fn test(record: &Record, warnings: &mut Vec<String>) -> Report {
-    let (lock, rules) = (record::test_lock(), &record.rules);
+    let (lock, rules) = (record.args.mesh_port.is_none().then(record::test_lock).flatten(), &record.rules);
     let others = Others::read();
     let report = proof::test(rules, &record.args.tool, &others, proof::SHORT_PATIENCE);
     if lock.is_some() {

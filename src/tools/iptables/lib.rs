@@ -1,6 +1,6 @@
 //! `outrigger iptables`: firewall rules that redirect the connections of an unmodified application through the sidecar.
 //! from_config.rs decides what to redirect, rules.rs creates the rules, change.rs and apply.rs install them, and watch.rs
-//! keeps them in force. proof.rs tries them.
+//! keeps them in force. proof.rs tries them, and node.rs brings them to pods without privileges.
 
 #![expect(missing_docs, reason = "clap would show a doc comment as help")]
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
@@ -15,6 +15,7 @@ mod guards;
 mod install;
 pub mod listing;
 mod networks;
+pub mod node;
 mod others;
 mod parse;
 mod ports;
@@ -82,6 +83,8 @@ pub enum IptablesCommand {
     Status(StatusArgs),
     /// Keep the rules of the last `apply` in force while members, interfaces and the configuration change, and test them
     Watch,
+    /// On a Kubernetes node: apply the rules in each pod whose sidecar asks for them. The chart starts it with `nodeAgent.enabled`
+    Agent,
 }
 
 #[derive(clap::Args, Debug)]
@@ -228,6 +231,7 @@ fn run(command: &IptablesCommand, warnings: &mut Vec<String>) -> Result<(String,
             apply::find_installed(Tool::Any, Ipv6::Never).map_err(ChangeError::from)?;
             return Err(watch::watch());
         }
+        IptablesCommand::Agent => return Err(node::agent::agent()),
     };
     Ok((text, 0))
 }

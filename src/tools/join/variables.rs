@@ -36,12 +36,9 @@ pub fn configuration_file(dir: Option<&Path>) -> Result<PathBuf, Failure> {
     if is_set_up && (layout == Layout::system() || !layout.state.join(SETTINGS).exists()) {
         return Ok(layout.file());
     }
-    let given = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     if given(kubernetes::KIND).is_some() {
-        let layout = if layout == Layout::system() { Layout::container() } else { layout };
-        let machine = Machine { is_starting: true, ..from_variables(&layout)? };
-        Pod::new(machine, PodVolume(POD_VOLUME.into()), &given)?.prepare()?;
-        return Ok(layout.file());
+        let pod = own_pod(layout)?;
+        return pod.prepare().map(|()| pod.file());
     }
     let variable = |name| std::env::var(name).unwrap_or_default().trim().to_ascii_lowercase();
     let is_founder = match (&*variable("OUTRIGGER_INIT"), variable("OUTRIGGER_JOIN").is_empty()) {
@@ -82,6 +79,29 @@ pub fn configuration_file(dir: Option<&Path>) -> Result<PathBuf, Failure> {
         }
     }
     Ok(layout.file())
+}
+
+/// Waits without a time limit until the agent of the node has redirected the connections of this pod. `options` are those of
+/// `outrigger iptables apply`.
+///
+/// # Errors
+/// If this is no pod, or at a signal.
+pub fn wait_for_capture(dir: Option<&Path>, options: &str) -> Result<(), Failure> {
+    let name = given("OUTRIGGER_POD").filter(|_| given(kubernetes::KIND).is_some());
+    let name = name.ok_or_else(|| {
+        Failure::new(exit::USAGE, "--ask-node is only for a sidecar that was injected into a pod")
+    })?;
+    own_pod(Layout::find(dir))?.wait_for_capture(&name, options)
+}
+
+fn own_pod(layout: Layout) -> Result<Pod, Failure> {
+    let layout = if layout == Layout::system() { Layout::container() } else { layout };
+    let machine = Machine { is_starting: true, ..from_variables(&layout)? };
+    Pod::new(machine, PodVolume(POD_VOLUME.into()), &given)
+}
+
+fn given(variable: &str) -> Option<String> {
+    std::env::var(variable).ok().filter(|value| !value.is_empty())
 }
 
 /// Reads the options of a command from their variables.

@@ -1,7 +1,13 @@
-//! Tells why a sidecar that starts from variables has not joined yet: in its log, and on its admin API. The sidecar has no
-//! configuration by then, so `app` cannot.
+//! Tells why a sidecar that starts from variables is still waiting: in its log, on its admin API, and in the events of its pod.
+//! The sidecar has no configuration by then, so `app` cannot.
 
-use std::{collections::BTreeMap, future::pending, net::Ipv4Addr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    future::pending,
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::{
     net::{TcpListener, UnixListener},
@@ -21,27 +27,32 @@ use outrigger_api::{
 use outrigger_authority::joining::{Role, Settings};
 use outrigger_config::{ProcessEnvironment, Text, load_ports};
 use outrigger_console::output::note;
+use outrigger_identity::ServerAddress;
+use outrigger_probes::Probes;
 use outrigger_rt::clock;
 use outrigger_telemetry::metrics::{AdminMetrics, Registry};
 use outrigger_types::{EndpointAddress, Live};
 
-/// The wait for the servers. Does nothing unless the sidecar [is starting](Machine::is_starting).
+/// The wait for the servers, or for the node. Does nothing unless the sidecar [is starting](Machine::is_starting).
 pub(super) struct Waiting<'a> {
     machine: &'a Machine,
+    /// The start of each reason.
+    subject: &'static str,
     reason: Arc<Live<String>>,
 }
 
 impl<'a> Waiting<'a> {
     pub(super) fn new(machine: &'a Machine) -> Self {
-        Self {
-            machine,
-            reason: Arc::new(Live::new(Arc::new(format!("{WAITING}: no server has answered yet")))),
-        }
+        Self::about(machine, "waiting to join the mesh", "no server has answered yet")
+    }
+
+    pub(super) fn about(machine: &'a Machine, subject: &'static str, first: &str) -> Self {
+        Self { machine, subject, reason: Arc::new(Live::new(Arc::new(format!("{subject}: {first}")))) }
     }
 
     /// Replaces the reason, and logs it if it is new.
     pub(super) fn report(&self, why: &str) {
-        let reason = format!("{WAITING}: {why}");
+        let reason = format!("{}: {why}", self.subject);
         if self.machine.is_starting && **self.reason.load() != reason {
             note(&reason);
             drop(self.reason.swap(Arc::new(reason)));
@@ -63,8 +74,7 @@ impl<'a> Waiting<'a> {
     async fn serve(&self) {
         let started_at = rfc3339(clock::wall());
         sleep(USUAL_WAIT).await;
-        // The start of the sidecar reports what is wrong with the address.
-        let Some(listener) = admin_address(self.machine).as_ref().and_then(listen) else { return };
+        let Some((admin, for_kubelet)) = addresses(self.machine) else { return };
         let mut handlers = Handlers::new(&self.reason);
         handlers.status.register(&self.reason, move |reason| {
             Ok(Status::Waiting(Box::new(WaitingStatus {
@@ -76,22 +86,36 @@ impl<'a> Waiting<'a> {
                 config: ConfigHash::default(),
             })))
         });
-        let params = ServeParams {
-            handlers: Arc::new(handlers),
-            scope: Scope::Full,
-            // Nothing can be changed, and `/readyz` gives such a reason without a token, too.
-            access: Access::default(),
-            operators: outrigger_identity::operators::Operators::default(),
-            probes: Arc::default(),
-            metrics: AdminMetrics::resolve(&Registry::new(MAX_SERIES, 1)),
+        let handlers = Arc::new(handlers);
+        let for_kubelet = async {
+            if let Some(address) = for_kubelet {
+                let probes = Probes::waiting(Arc::clone(&self.reason));
+                answer(&EndpointAddress::Tcp(address), &handlers, Scope::MetricsOnly, probes).await;
+            }
         };
-        let (_open, shutdown) = watch::channel(false);
-        outrigger_admin::serve(listener, params, shutdown).await;
+        tokio::join!(answer(&admin, &handlers, Scope::Full, Probes::default()), for_kubelet);
     }
 }
 
-/// The `admin.address` that the sidecar is going to have. `OUTRIGGER_SETTINGS` can change it, but the servers cannot.
-fn admin_address(machine: &Machine) -> Option<EndpointAddress> {
+async fn answer(address: &EndpointAddress, handlers: &Arc<Handlers>, scope: Scope, probes: Probes) {
+    // The start of the sidecar reports what is wrong with the address.
+    let Some(listener) = listen(address) else { return };
+    let params = ServeParams {
+        handlers: Arc::clone(handlers),
+        scope,
+        // Nothing can be changed, and `/readyz` gives such a reason without a token, too.
+        access: Access::default(),
+        operators: outrigger_identity::operators::Operators::default(),
+        probes: Arc::new(probes),
+        metrics: AdminMetrics::resolve(&Registry::new(MAX_SERIES, 1)),
+    };
+    let (_open, shutdown) = watch::channel(false);
+    Box::pin(outrigger_admin::serve(listener, params, shutdown)).await;
+}
+
+/// The `admin.address` that the sidecar is going to have, and for the sidecar of a pod the address of its probes.
+/// `OUTRIGGER_SETTINGS` can change them, but the servers cannot.
+fn addresses(machine: &Machine) -> Option<(EndpointAddress, Option<SocketAddr>)> {
     let is_server = machine.pod.as_ref().is_some_and(|pod| matches!(pod.role, PodRole::Server { .. }));
     let settings = Settings {
         service: "unknown".to_owned(),
@@ -109,10 +133,11 @@ fn admin_address(machine: &Machine) -> Option<EndpointAddress> {
         settings: &settings,
         machine,
         layout: &machine.layout(),
-        ip: Ipv4Addr::UNSPECIFIED.into(),
+        ip: machine.address.as_ref().and_then(ServerAddress::ip).unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
     };
     let text = Text::read("", file.text("").as_bytes()).ok()?;
-    Some(load_ports(&text, &ProcessEnvironment).ok()?.admin.address)
+    let admin = load_ports(&text, &ProcessEnvironment).ok()?.admin;
+    Some((admin.address, admin.metrics_address.filter(|_| machine.pod.is_some() && !is_server)))
 }
 
 fn listen(address: &EndpointAddress) -> Option<Listener> {
@@ -128,7 +153,6 @@ fn listen(address: &EndpointAddress) -> Option<Listener> {
     }
 }
 
-const WAITING: &str = "waiting to join the mesh";
 /// A start that takes no longer opens its admin API only once.
 const USUAL_WAIT: Duration = Duration::from_secs(1);
 /// Enough for the counters of the admin API, which nobody reads here.

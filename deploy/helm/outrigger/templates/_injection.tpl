@@ -24,6 +24,11 @@
   {{- end -}}
 {{- end }}
 
+{{- /* Not empty if the agent of each node writes the rules of pods. */}}
+{{- define "outrigger.nodeAgent" -}}
+  {{- if eq (toString (.Values.nodeAgent).enabled) "true" }}true{{ end -}}
+{{- end }}
+
 {{- /* A value as a CEL literal. Without dyn(), all elements of a list or map must have one type. */}}
 {{- define "outrigger.injection.literal" -}}
   {{- if kindIs "map" . -}}
@@ -88,7 +93,8 @@ object.spec.?initContainers.orValue([]).exists(c, c.name == 'outrigger'
     {{- include "outrigger.injection.isInjected" . | nindent 4 }}
 - name: captures
   expression: >-
-    variables.isInjected ? object.spec.initContainers.exists(c, c.name == 'outrigger-rules') : variables.label == 'enabled'
+    !variables.isInjected ? variables.label == 'enabled' : object.spec.initContainers.exists(c, c.name == 'outrigger-rules'
+      || c.name == 'outrigger' && c.?args.orValue([]).exists(arg, arg.startsWith('--ask-node=')))
 - name: annotations
   expression: object.metadata.?annotations.orValue({})
 - name: containers

@@ -33,7 +33,7 @@ spec:
     - name: skipped
       expression: >-
         (!variables.isInjected ? string(variables.annotations[?'outrigger.dev/skip-inbound'].orValue(''))
-          : variables.containers.filter(c, c.name == 'outrigger-rules').map(c, c.?args.orValue([])
+          : variables.containers.filter(c, c.name in ['outrigger', 'outrigger-rules']).map(c, c.?args.orValue([]).join(' ').split(' ')
             .filter(arg, arg.startsWith('--skip-inbound=')).map(arg, arg.split('=')[1]).join(',')).join(','))
         .replace(' ', '').split(',').filter(range, range.matches('^[0-9]{1,5}(-[0-9]{1,5})?$'))
         .map(range, range.split('-').map(port, int(port)))
@@ -98,6 +98,12 @@ spec:
       expression: >-
         variables.captures
         && variables.annotations[?'outrigger.dev/preserve-source'].orValue('{{ not (empty .Values.sidecar.preserveSource) }}') == 'true'
+    # What the pod adds to the options of `outrigger iptables apply`.
+    - name: options
+      expression: >-
+        ['skip-inbound', 'skip-outbound'].filter(key, 'outrigger.dev/' + key in variables.annotations)
+          .map(key, '--' + key + '=' + string(variables.annotations['outrigger.dev/' + key]).replace(' ', ''))
+        + (variables.preservesSource ? ['--preserve-source'] : [])
     # The documents of OUTRIGGER_SETTINGS. The kubelet expands `$(NAME)`, and turns `$$` into `$`.
     - name: settings
       expression: >-
@@ -164,21 +170,23 @@ spec:
               path: '/spec/initContainers/0/env/-', value: {'name': 'OUTRIGGER_SETTINGS', 'value': string(variables.settings)}}])
           + (size(variables.probes) == 0 ? [] : [JSONPatch{op: 'add',
               path: '/spec/initContainers/0/env/-', value: {'name': 'OUTRIGGER_PROBES', 'value': '[' + string(variables.probeList) + ']'}}])
+          {{- /* The Dockerfile says why the sidecar needs another command and group. */}}
+          + (!variables.preservesSource ? [] : [
+            JSONPatch{op: 'add', path: '/spec/initContainers/0/env/-', value: {'name': 'OUTRIGGER_CAPTURE', 'value': 'true'}},
+            JSONPatch{op: 'add', path: '/spec/initContainers/0/securityContext/capabilities/add', value: ['NET_RAW']},
+            JSONPatch{op: 'replace', path: '/spec/initContainers/0/securityContext/runAsGroup', value: 1338},
+            JSONPatch{op: 'add', path: '/spec/initContainers/0/command', value: {{ toJson $added.preserveSource }}}])
           + (!variables.captures ? [] :
+            {{- if include "outrigger.nodeAgent" . }}
+            [JSONPatch{op: 'add', path: '/spec/initContainers/0/args/-',
+              value: '--ask-node={{ slice $added.rules.args 2 | join " " }}' + variables.options.map(option, ' ' + string(option)).join('')}])
+            {{- else }}
             [JSONPatch{op: 'add', path: '/spec/initContainers/0', value: {{ include "outrigger.injection.literal" $added.rules }}},
               JSONPatch{op: 'add', path: '/spec/initContainers/0/env',
                 value: [{'name': 'OUTRIGGER_MESH_PORT', 'value': string(variables.meshPort)}]}]
             + {{- include "outrigger.injection.resources" . | nindent 12 }}
-            + ['skip-inbound', 'skip-outbound'].filter(key, 'outrigger.dev/' + key in variables.annotations).map(key,
-              JSONPatch{op: 'add', path: '/spec/initContainers/0/args/-',
-                value: '--' + key + '=' + string(variables.annotations['outrigger.dev/' + key]).replace(' ', '')}))
-          {{- /* The Dockerfile says why the sidecar needs another command and group. */}}
-          + (!variables.preservesSource ? [] : [
-            JSONPatch{op: 'add', path: '/spec/initContainers/0/args/-', value: '--preserve-source'},
-            JSONPatch{op: 'add', path: '/spec/initContainers/1/env/-', value: {'name': 'OUTRIGGER_CAPTURE', 'value': 'true'}},
-            JSONPatch{op: 'add', path: '/spec/initContainers/1/securityContext/capabilities/add', value: ['NET_RAW']},
-            JSONPatch{op: 'replace', path: '/spec/initContainers/1/securityContext/runAsGroup', value: 1338},
-            JSONPatch{op: 'add', path: '/spec/initContainers/1/command', value: {{ toJson $added.preserveSource }}}])
+            + variables.options.map(option, JSONPatch{op: 'add', path: '/spec/initContainers/0/args/-', value: string(option)}))
+            {{- end }}
           )
 ---
 apiVersion: admissionregistration.k8s.io/{{ $version }}

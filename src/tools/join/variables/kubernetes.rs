@@ -2,6 +2,7 @@
 //! writes the configuration.
 
 mod api_server;
+mod capture;
 mod contact;
 #[cfg(test)]
 mod tests;
@@ -11,6 +12,7 @@ use std::{
     fs::{self, Permissions},
     net::SocketAddr,
     os::unix::fs::PermissionsExt as _,
+    path::PathBuf,
     str::FromStr,
 };
 
@@ -104,6 +106,11 @@ impl Pod {
         let version = VERSION_LABELS.into_iter().find_map(variables);
         machine.tags.extend(version.map(|version| (VERSION_TAG.to_owned(), version)));
         Ok(Self { machine, namespace, servers, volume, server })
+    }
+
+    /// Where [`Self::prepare`] writes the configuration.
+    pub(super) fn file(&self) -> PathBuf {
+        self.machine.layout().file()
     }
 
     /// Writes the configuration. Without state, first waits until the pod is a member, without a time limit.
