@@ -30,6 +30,7 @@ from tools.kubernetes.cluster import PODS, READY, Api, Json, need_cluster_tools,
 from tools.kubernetes.egress import allowed_hosts
 from tools.kubernetes.greed import beyond_the_share, greed
 from tools.kubernetes.mesh_profile import mesh_profile
+from tools.kubernetes.node_agent import CASES as AGENT
 from tools.kubernetes.scale import forty_teams
 from tools.kubernetes.site import (GATEWAY, SERVERS, allow, apply, attempt, call, commands, count, execute, expect, get, kubectl,
                                    name_of, namespace, no_request_fails, pod, pods, ready, run, service, shell, shop, thing,
@@ -654,6 +655,7 @@ INSTALLATIONS = (*guides.CASES, restrictions.enter_and_leave, argo_cd, reach.fou
                  release.published_release)
 # Each group can have a cluster of its own. Only `load` measures times, and needs the machine for itself.
 GROUPS: dict[str, tuple[cases.Case, ...]] = {"features": FEATURES, "load": (greed, forty_teams), "installations": INSTALLATIONS}
+GROUPS["agent"] = AGENT
 CASES = [explained(case) for group in GROUPS.values() for case in group]
 
 
