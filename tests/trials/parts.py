@@ -157,6 +157,7 @@ PARTS: dict[str, list[Entry]] = {
     "kubernetes": [
         Entry(Lane.CLUSTERS, "kubernetes --group features", limit_seconds=3600),
         Entry(Lane.CLUSTERS, "kubernetes --group installations", limit_seconds=3600),
+        Entry(Lane.CLUSTERS, "kubernetes --group nodes", limit_seconds=3600),
         Entry(Lane.ALONE, "kubernetes --group load --timed", limit_seconds=1800),
         Entry(Lane.ALONE, "kubernetes --group agent", limit_seconds=3600),
     ],

@@ -38,7 +38,7 @@ pub use dial::{
 };
 pub use filters::arrival_filters;
 pub use kept::KeptSockets;
-pub use knock::knock;
+pub use knock::{knock, replacement_of};
 pub use links::{Link, LinkMonitor};
 pub use listen::{BindError, bind, bind_other_family, bind_overlapping, probe};
 pub use local_ip::{

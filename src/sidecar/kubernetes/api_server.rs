@@ -8,7 +8,7 @@ pub trait ApiServer: Send + Sync {
     /// Sends one request within a deadline, and returns the object in the response.
     fn send(&self, path: String, action: Action) -> BoxFuture<'_, Result<Value, ApiError>>;
 
-    /// Lists the objects of all namespaces, and then reports their changes. Must not be used after an error.
+    /// Lists the selected objects, and then reports their changes. Must not be used after an error.
     fn watch(&self, kind: Kind) -> BoxStream<'static, Result<WatchEvent, ApiError>>;
 }
 
@@ -47,6 +47,8 @@ pub enum Selector {
     All,
     /// By a label selector.
     Labels(&'static str),
+    /// By a label selector, in the namespace of this pod.
+    OwnNamespace(&'static str),
     /// Those with this name.
     Name(&'static str),
 }

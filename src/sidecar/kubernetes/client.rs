@@ -85,10 +85,16 @@ impl ApiServer for KubeClient {
         let config = watcher::Config::default().timeout(WATCH_SECONDS).page_size(PAGE_SIZE);
         let config = match kind.selector {
             Selector::All => config,
-            Selector::Labels(labels) => config.labels(labels),
+            Selector::Labels(labels) | Selector::OwnNamespace(labels) => config.labels(labels),
             Selector::Name(name) => config.fields(&format!("metadata.name={name}")),
         };
-        let events = watcher::watcher(Api::<DynamicObject>::all_with(self.0.clone(), &resource), config);
+        let api = match kind.selector {
+            Selector::OwnNamespace(_) => Api::default_namespaced_with(self.0.clone(), &resource),
+            Selector::All | Selector::Labels(_) | Selector::Name(_) => {
+                Api::all_with(self.0.clone(), &resource)
+            }
+        };
+        let events = watcher::watcher::<DynamicObject>(api, config);
         events.filter_map(move |event| std::future::ready(convert(event, kind))).boxed()
     }
 }

@@ -19,6 +19,7 @@ mod entries;
 pub mod gateway;
 mod objects;
 mod outbox;
+mod placement;
 mod problems;
 mod review;
 mod roots;

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::sync::watch;
 
-use crate::{aliases, cluster::Cluster, entries, roots, table};
+use crate::{aliases, cluster::Cluster, entries, placement, roots, table};
 use outrigger_certificates::identity::Identity;
 use outrigger_changes::SharedBackend;
 use outrigger_membership::Handle;
@@ -38,16 +38,22 @@ impl Server {
     pub async fn run(self) {
         let (mut tasks, mut shown) = (None, Vec::new());
         let (outsiders, mut found) = watch::channel(Vec::new());
+        let (crowding, mut crowded) = watch::channel(None);
         loop {
             let is_leader = self.store.role() == Role::Leader;
             if is_leader != tasks.is_some() {
                 tracing::info!(is_leader, "the server that leads the store watches the Kubernetes cluster");
-                tasks = is_leader.then(|| self.lead(outsiders.clone()));
+                tasks = is_leader.then(|| self.lead(outsiders.clone(), crowding.clone()));
+                crowding.send_replace(None);
                 outsiders.send_replace(Vec::new());
             }
             if found.has_changed().unwrap_or(false) {
                 let pods = found.borrow_and_update().clone();
                 self.state.update(|running| running.pods_outside = pods);
+            }
+            if crowded.has_changed().unwrap_or(false) {
+                let place = crowded.borrow_and_update().clone();
+                self.state.update(|running| running.crowded_servers = place);
             }
             let problems = self.cluster.problems.current(clock::now());
             if problems != shown {
@@ -61,7 +67,7 @@ impl Server {
         }
     }
 
-    fn lead(&self, outsiders: watch::Sender<Vec<String>>) -> Tasks {
+    fn lead(&self, outsiders: watch::Sender<Vec<String>>, crowding: watch::Sender<Option<String>>) -> Tasks {
         // The store grants this only to its leader, so one that was deposed unawares changes nothing.
         let store = self.store.as_internal().on_behalf_of(AUTHOR);
         let mut tasks = Tasks::default();
@@ -72,6 +78,10 @@ impl Server {
         );
         let members = table::Members::new(self.membership.clone(), outsiders);
         tasks.spawn("table of Services", table::keep(self.cluster.clone(), store, members));
+        let own = self.store.clone();
+        let voters =
+            move || own.status().into_iter().flat_map(|status| status.voters).map(|one| one.node).collect();
+        tasks.spawn("places of the servers", placement::keep(self.cluster.clone(), voters, crowding));
         let cell = Arc::clone(&self.cell);
         tasks.spawn(
             "names of machines",

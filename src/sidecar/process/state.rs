@@ -129,6 +129,8 @@ pub struct Running {
     pub kubernetes_problems: Vec<String>,
     /// Pods whose sidecars run and are no members, as `NAMESPACE/NAME`. Only the leader of the servers knows them.
     pub pods_outside: Vec<String>,
+    /// Describes a node or zone that has most voters, although they could be spread. Only the leader of the servers knows it.
+    pub crowded_servers: Option<String>,
     /// Sorted by name. Only servers know them.
     pub absent_machines: Arc<[AbsentMachine]>,
     /// Where the metrics of those were, and of machines that may yet turn out to be absent. `None` except on servers.
@@ -252,6 +254,7 @@ impl ProcessState {
             pending_restart: Vec::new(),
             kubernetes_problems: Vec::new(),
             pods_outside: Vec::new(),
+            crowded_servers: None,
             absent_machines: Arc::default(),
             absent_targets: None,
             certificate_files: Arc::default(),

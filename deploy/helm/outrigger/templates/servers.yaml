@@ -45,14 +45,18 @@ spec:
         # Otherwise each start would open the keys to the group.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: { type: RuntimeDefault }
-      topologySpreadConstraints:
-        {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
-        - topologyKey: {{ . }}
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: { app.kubernetes.io/name: outrigger }
-        {{- end }}
+      # Not topologySpreadConstraints: the scheduler ignores all of those on a node that lacks the label of one. And only
+      # preferred, or a server would stay down where its volume or a small cluster leaves no choice.
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            {{- range $label, $weight := dict "kubernetes.io/hostname" 50 "topology.kubernetes.io/zone" 100 }}
+            - weight: {{ $weight }}
+              podAffinityTerm:
+                topologyKey: {{ $label }}
+                labelSelector:
+                  matchLabels: { app.kubernetes.io/name: outrigger }
+            {{- end }}
       imagePullSecrets: {{ toJson .Values.servers.imagePullSecrets }}
       nodeSelector: {{ toJson .Values.servers.nodeSelector }}
       tolerations: {{ toJson .Values.servers.tolerations }}

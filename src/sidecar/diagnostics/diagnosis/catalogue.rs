@@ -223,6 +223,18 @@ catalogue! {
              earlier mesh: ",
             "if this mesh was founded anew, replace these pods, for example with `kubectl rollout restart`; otherwise run `outrigger \
              status` in their sidecars";
+        /// One node or zone of Kubernetes has most voters of the store, although they [could be
+        /// spread](kubernetes-clusters.md#nodes-and-zones). The leader of the servers reports it.
+        ServersCrowded = "servers-crowded", Warning, [], Logged, "one failure can stop the store: ",
+            "delete the last of these pods, so that it starts elsewhere; if its volume ties it to that place, delete its \
+             PersistentVolumeClaim with it";
+        /// Calls to a Service arrive at the address of a pod, and a test shows that the node [replaces
+        /// ClusterIPs](kubernetes-clusters.md#cilium) inside `connect()`.
+        ServicesBypassed = "services-bypassed", Warning, [], Logged,
+            "the node replaces ClusterIPs before the sidecar sees them, so routes, policies and load balancing do not apply to \
+             Services such as ",
+            "set `socketLB.hostNamespaceOnly=true` in the chart of Cilium, and restart its agents; with another network plug-in, turn \
+             off its load balancing at `connect()`";
         /// The mesh has an operator token, but any local user can still change this service through the admin API. See
         /// [`admin.restricted`](admin-api.md#other-users-of-the-machine). A written `false` ends the note. `status --all`
         /// leaves it out.

@@ -129,6 +129,9 @@ observed! {
         entries: (usize, u64),
         kubernetes_errors: Vec<String>,
         pods_outside: Vec<String>,
+        crowded_servers: Option<String>,
+        /// A Service whose ClusterIP the node replaces before the sidecar sees it.
+        bypassed_service: Option<String>,
         span_export: Option<Error>,
     }
 

@@ -66,7 +66,7 @@ pub(super) struct Pod {
 pub(super) type Networks = Box<[(IpAddr, u8)]>;
 
 /// A hash of each label, which takes a tenth of the memory.
-type Labels = Box<[u64]>;
+pub(crate) type Labels = Box<[u64]>;
 
 impl Service {
     /// `None` for one that is only a name in DNS.
@@ -242,7 +242,7 @@ fn ip(address: &Value) -> Option<IpAddr> {
     text(address).parse().ok()
 }
 
-fn labels(labels: &Value) -> Labels {
+pub(crate) fn labels(labels: &Value) -> Labels {
     let all = labels.as_object().into_iter().flatten();
     all.map(|(key, value)| xxh64(text(value).as_bytes(), xxh64(key.as_bytes(), 0))).collect()
 }

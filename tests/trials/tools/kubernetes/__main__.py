@@ -24,7 +24,7 @@ from harness.hosts import ask
 from harness.needs import need_tools
 from harness.processes import end
 from harness.programs import ROOT, outrigger_binary, python_module
-from tools.kubernetes import definitions, guides, images, injection, nodes, reach, release, restrictions, site
+from tools.kubernetes import definitions, guides, images, injection, nodes, reach, release, restrictions, several_nodes, site
 from tools.kubernetes.argo import argo_cd
 from tools.kubernetes.cluster import PODS, READY, Api, Json, need_cluster_tools, until
 from tools.kubernetes.egress import allowed_hosts
@@ -35,6 +35,7 @@ from tools.kubernetes.scale import forty_teams
 from tools.kubernetes.site import (GATEWAY, SERVERS, allow, apply, attempt, call, commands, count, execute, expect, get, kubectl,
                                    name_of, namespace, no_request_fails, pod, pods, ready, run, service, shell, shop, thing,
                                    workload)
+from tools.kubernetes.socket_balancer import socket_balancer
 
 FIXTURES = ROOT / "tests/fixtures/kubernetes"
 OUTAGE_SECONDS = 120
@@ -647,15 +648,16 @@ def explained(case: cases.Case) -> cases.Case:
 
 FEATURES = (
     three_commands, without_policy, services, other_protocols, permissive, affinity, callers, probes, hooks, not_ready,
-    allowed_hosts, mesh_profile, beyond_the_share,
+    allowed_hosts, mesh_profile, beyond_the_share, socket_balancer,
     namespaces, patterns, tenants, without_capture, filter_and_policy, rolling_updates, termination, job, broken_sidecar,
     routes, tokens, *injection.CASES, *restrictions.CASES,
     machine, *reach.CASES, start_of_a_pod, watches, servers_restart, outage, thousand_services)
 INSTALLATIONS = (*guides.CASES, restrictions.enter_and_leave, argo_cd, reach.founded_anew, uninstall, injection.helm_template,
                  release.published_release)
 # Each group can have a cluster of its own. Only `load` measures times, and needs the machine for itself.
-GROUPS: dict[str, tuple[cases.Case, ...]] = {"features": FEATURES, "load": (greed, forty_teams), "installations": INSTALLATIONS}
-GROUPS["agent"] = AGENT
+GROUPS: dict[str, tuple[cases.Case, ...]] = {
+    "features": FEATURES, "nodes": several_nodes.CASES, "agent": AGENT, "load": (greed, forty_teams),
+    "installations": INSTALLATIONS}
 CASES = [explained(case) for group in GROUPS.values() for case in group]
 
 

@@ -186,8 +186,9 @@ def expect(where: str, url: str, pattern: str, what: str, times: int = 10) -> Re
 
 @contextlib.contextmanager
 def no_request_fails(what: str, where: str = "prod/web", url: str = "http://api/", space: str = "prod",
-                     only: str = "", app: str = "api") -> Iterator[None]:
-    """The load runs in the pod, so that it needs no API server. If a request fails, prints a timeline of `space`."""
+                     only: str = "", app: str = "api", may_fail: str = "") -> Iterator[None]:
+    """The load runs in the pod, so that it needs no API server. If a request fails, prints a timeline of `space`.
+    Requests with the method `may_fail` are only counted."""
     STEPS.clear()
     step("the load begins")
     execute(where, "sh", "-c", f"rm -f /tmp/load; app load {url} {only} >/tmp/load 2>&1 &")
@@ -198,6 +199,10 @@ def no_request_fails(what: str, where: str = "prod/web", url: str = "http://api/
         stop = "touch /tmp/stop; until [ -s /tmp/load ]; do sleep 0.2; done; cat /tmp/load"
         responses = json.loads(execute(where, "sh", "-c", stop))
     failed = {response: times for response, times in responses.items() if not response.startswith(f"200 {app}/")}
+    if may_fail:
+        excused = {response: failed.pop(response) for response in list(failed) if f" ({may_fail}, " in response}
+        print(f"measured: {sum(excused.values())} requests with {may_fail} failed: {excused}")
+        what += f"; apart from {may_fail}"
     if failed:
         print(timeline(failed, space), flush=True)
     check(responses and not failed, f"{what}: {sum(failed.values())} of {sum(responses.values())} requests failed", failed)

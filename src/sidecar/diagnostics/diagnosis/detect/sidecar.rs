@@ -51,6 +51,8 @@ fn process(found: &mut Findings<'_>) {
     found.add_quote(RestartDue, process.restart_due.as_deref());
     found.add_names(KubernetesFailing, &process.kubernetes_errors);
     found.add_names(PodsOutsideMesh, &process.pods_outside);
+    found.add_quote(ServersCrowded, process.crowded_servers.as_deref());
+    found.add_quote(ServicesBypassed, process.bypassed_service.as_deref());
     for disk in process.disks.iter().filter(|disk| disk.free < (disk.size / 20).min(1 << 30)) {
         let is_full = disk.free < (disk.size / 100).min(16 << 20);
         let finding = found.add(if is_full { DiskFull } else { DiskLow }, Fact::Disk(disk));

@@ -200,6 +200,14 @@ pods of another mesh:
   seen: { process: { pods_outside: [prod/a] } }
   is: warning pods-outside-mesh
 
+two servers on one node:
+  seen: { process: { crowded_servers: "the node `a` has outrigger-0, outrigger-1, although 3 nodes can take a server" } }
+  is: warning servers-crowded
+
+a node that replaces ClusterIPs:
+  seen: { process: { bypassed_service: api.prod } }
+  is: warning services-bypassed
+
 an open admin API:
   seen: { process: { has_open_admin: true } }
   is: note admin-unrestricted

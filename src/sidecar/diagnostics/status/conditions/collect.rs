@@ -171,6 +171,8 @@ impl<'a> Collector<'a> {
             entries: (records.len(), records.iter().map(|entry| entry.revision.0).max().unwrap_or(0)),
             kubernetes_errors: running.kubernetes_problems.clone(),
             pods_outside: running.pods_outside.clone(),
+            crowded_servers: running.crowded_servers.clone(),
+            bypassed_service: self.history.bypass.service.clone(),
             span_export: span_export.as_ref().map(|problem| error("", &problem.text, Some(problem.since))),
         }
     }

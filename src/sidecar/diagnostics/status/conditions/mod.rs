@@ -4,6 +4,7 @@
 mod addresses;
 mod application;
 mod backlog;
+mod bypass;
 mod capture;
 mod collect;
 mod disk;
@@ -23,6 +24,7 @@ use std::{
 
 use self::{
     addresses::Addresses,
+    bypass::Bypass,
     capture::{CaptureTests, Tested},
     collect::Collector,
     failures::FailureGroups,
@@ -115,6 +117,7 @@ struct History {
     links: Vec<Link>,
     trends: Trends,
     addresses: Addresses,
+    bypass: Bypass,
     troubles: Troubles,
     recent_calls: RecentCalls,
     failures: FailureGroups,
@@ -268,7 +271,6 @@ impl Conditions {
         history.failures.add_delays(&snapshot, now);
         history.failures.update(&state.journal, &history.trends, now);
         history.trends.update(&snapshot, now);
-        history.addresses.update(state.journal.take_requests_by_address(), now);
         let is_cut_off =
             history.active.get(&(Kind::MeshCutOff, String::new())).is_some_and(|(_, checks)| *checks > 0)
                 && membership.as_ref().is_some_and(|mesh| mesh.view().hears_nobody);
@@ -277,6 +279,14 @@ impl Conditions {
         let connections = state.journal.connections(CHECK_INTERVAL, now);
         let connected = connections.iter().filter(|row| row.is_active()).map(ConnectionRow::ends);
         let outbound = connected.filter(|ends| ends.direction == Direction::Outbound);
+        let requests = state.journal.take_requests_by_address();
+        if let Some(services) = snapshot.kubernetes.as_ref().filter(|all| all.node().is_some()) {
+            let direct = outbound.clone().filter(|ends| services.named(ends.peer).is_none());
+            let called = direct.filter_map(|ends| ends.endpoint.parse().ok());
+            let called = requests.iter().map(|(address, _)| *address).chain(called);
+            history.bypass.update(services, called, now, net::replacement_of);
+        }
+        history.addresses.update(requests, now);
         history.recent_calls.update(&snapshot, outbound.map(|ends| ends.peer), now);
         let called = snapshot.on_demand.iter().filter_map(|name| snapshot.cluster(name));
         let reached = called.filter(|cluster| !cluster.endpoints.is_empty());
