@@ -74,7 +74,9 @@ def socket_balancer() -> None:
           "  and sends the name of a Service to an endpoint, as an ingress controller does")
     time.sleep(LOOK_SECONDS)
     check((said := site.status_of("prod/ingress")) and CONDITION not in said, "  which is no problem in its status", said)
-    with replaced((cluster_ip, 80), (address, 8080)), replaced((cluster_ip, 25), (address, 2525)):
+    # Two ports of the Service lead to 2525, and the sidecar may test either.
+    with (replaced((cluster_ip, 80), (address, 8080)), replaced((cluster_ip, 22), (address, 2525)),
+          replaced((cluster_ip, 25), (address, 2525))):
         with site.plaintext() as seen:
             expect("prod/by-http", "http://api/", f"200 api/{name_of(target)}", "the node chooses the pod in `connect()`", 40)
             expect("prod/by-tcp", "tcp://api:25", f"200 api/{name_of(target)}", "  also for TCP", 3)
