@@ -11,13 +11,15 @@ use outrigger_policy::{
     classify::{Outcome, Sample},
     ewma::Attempt,
     load::{Generation, Length},
-    usual::RequestKind,
+    usual::{PROMPT, RequestKind},
 };
 use outrigger_rt::clock;
 use outrigger_types::{Circuit, Mono};
 
 /// Data that comes this long after the head shows a working stream. Earlier data may have been written with the head.
 const STREAM_AFTER: Duration = Duration::from_millis(50);
+/// A client that has waited this long has not left early, however long such a request takes: the time may be that of a stream.
+const LONG_WAIT: Duration = Duration::from_secs(5);
 
 /// An attempt in flight to an endpoint. It is settled once, when its outcome is known: at an error status, at the end of
 /// the response, or at a failure. It counts as in flight until it is dropped. If it is dropped unsettled, its client has
@@ -312,11 +314,15 @@ impl Admission {
             self.note_job(now);
             return self.settle(Outcome::Success, None, now);
         }
-        self.end_wait(WaitEnd::GivenUp, now);
+        let usual = self.timed.and_then(|kind| self.endpoint.cluster.job_time(kind)).unwrap_or_default();
+        let is_early = now.since(self.attempt.started) < usual.clamp(PROMPT, LONG_WAIT);
+        self.end_wait(if is_early { WaitEnd::LeftEarly } else { WaitEnd::GivenUp }, now);
         if self.timed.is_some() {
             self.endpoint.live.track_record().give_up(self.attempt, now);
         }
-        self.endpoint.cluster.record_cancelled(self.status != 0);
+        if self.status != 0 || !is_early {
+            self.endpoint.cluster.record_cancelled(self.status != 0);
+        }
         if let Some(ticket) = self.ticket.take() {
             self.endpoint.live.breaker().cancel(ticket);
         }

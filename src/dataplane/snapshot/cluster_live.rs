@@ -98,7 +98,7 @@ impl ClusterLive {
         self.openable_circuits.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok()
     }
 
-    /// Attempts that were cancelled before a response; a counter.
+    /// Attempts that were cancelled when their response was overdue; a counter.
     pub fn cancelled(&self) -> u64 {
         self.cancelled[0].load(Relaxed)
     }

@@ -25,6 +25,9 @@ pub struct Waits {
     status: AtomicU16,
     given_up: AtomicU32,
     given_up_at: AtomicU64,
+    /// When a client last left early, and when an attempt was last overdue.
+    left_early_at: AtomicU64,
+    overdue_at: AtomicU64,
     /// Like `waiting`, for responses that owe a part of their announced length.
     owing: AtomicU64,
     broken_off: AtomicU32,
@@ -38,8 +41,10 @@ pub enum WaitEnd {
         /// Whether the service usually answers such a request promptly.
         is_usual: bool,
     },
-    /// The client left, or a timer fired.
+    /// A timer fired, or the client left when the response was overdue.
     GivenUp,
+    /// The client left sooner. That alone shows no hang.
+    LeftEarly,
     /// In a way that says nothing about the endpoint.
     Unrelated,
 }
@@ -49,6 +54,8 @@ pub enum WaitEnd {
 pub struct WaitReading {
     /// Attempts that wait, without those that later ones have overtaken, such as long polls.
     pub waiting: u32,
+    /// When those in flight began, on average. Up to two seconds too early.
+    pub waiting_since: Mono,
     /// When the last response or failure came.
     pub responded_at: Option<Mono>,
     /// How long it took.
@@ -65,12 +72,21 @@ pub struct WaitReading {
     pub given_up: u32,
     /// When the last of them was.
     pub given_up_at: Mono,
+    /// Whether clients have left early since the last response, and no attempt has ended overdue.
+    pub has_only_early_leaves: bool,
     /// Responses that owe a part of their announced length.
     pub owing: u32,
     /// When their last parts came, on average.
     pub owing_since: Mono,
     /// Responses that broke off after their head, ever. Wraps.
     pub broken_off: u32,
+}
+
+impl WaitReading {
+    /// Whether the silence of the endpoint may only be the impatience of its clients: none has waited for long, or does now.
+    pub fn shows_only_impatience(&self, now: Mono) -> bool {
+        self.has_only_early_leaves && (self.waiting == 0 || now.since(self.waiting_since) <= OVERTAKEN_AFTER)
+    }
 }
 
 impl Waits {
@@ -127,6 +143,11 @@ impl Waits {
         self.broken_off.fetch_add(1, Relaxed);
     }
 
+    /// Another endpoint has answered a request that was still waiting here.
+    pub fn note_overdue(&self, now: Mono) {
+        self.overdue_at.store(now.as_nanos(), Relaxed);
+    }
+
     /// Returns the current state.
     pub fn read(&self) -> WaitReading {
         let ((all, mean_start), (owing, owing_since)) = (unpack(&self.waiting), unpack(&self.owing));
@@ -134,6 +155,9 @@ impl Waits {
         WaitReading {
             owing,
             owing_since,
+            waiting_since: mean_start,
+            has_only_early_leaves: self.left_early_at.load(Relaxed) > responded_at
+                && self.overdue_at.load(Relaxed) <= responded_at,
             broken_off: self.broken_off.load(Relaxed),
             waiting: if self.was_overtaken(mean_start) {
                 self.since_response.load(Relaxed).min(all)
@@ -154,7 +178,13 @@ impl Waits {
     #[cold]
     fn end_unanswered(&self, started: Mono, end: WaitEnd, now: Mono) {
         self.since_response.store(self.since_response.load(Relaxed).saturating_sub(1), Relaxed);
-        if end == WaitEnd::GivenUp && now.since(started) >= MIN_PATIENCE && !self.was_overtaken(started) {
+        if end == WaitEnd::LeftEarly {
+            self.left_early_at.store(now.as_nanos(), Relaxed);
+        }
+        if end != WaitEnd::Unrelated && now.since(started) >= MIN_PATIENCE && !self.was_overtaken(started) {
+            if end == WaitEnd::GivenUp {
+                self.note_overdue(now);
+            }
             step(&self.given_up);
             self.given_up_at.store(now.as_nanos(), Relaxed);
         }
@@ -219,6 +249,21 @@ mod tests {
         assert_eq!(waits.read().waiting, 1);
         waits.end(at(10_990), WaitEnd::GivenUp, at(32_000));
         assert_eq!(waits.read().given_up, 0, "a long poll that its client ends");
+    }
+
+    #[test]
+    fn clients_that_leave_early_show_a_hang_only_beside_one_that_has_waited() {
+        let waits = Waits::default();
+        assert!(attempt(&waits, 1000, WaitEnd::LeftEarly, 1150).shows_only_impatience(at(20_000)));
+        waits.begin(at(20_900));
+        assert!(waits.read().shows_only_impatience(at(21_800)));
+        assert!(!waits.read().shows_only_impatience(at(24_000)), "one still waits");
+        waits.end(at(20_900), WaitEnd::GivenUp, at(25_000));
+        assert!(!attempt(&waits, 26_000, WaitEnd::LeftEarly, 26_150).shows_only_impatience(at(27_000)));
+        attempt(&waits, 28_000, RESPONSE, 28_001);
+        assert!(attempt(&waits, 29_000, WaitEnd::LeftEarly, 29_150).shows_only_impatience(at(30_000)));
+        waits.note_overdue(at(31_000));
+        assert!(!waits.read().shows_only_impatience(at(31_000)), "a hedge has won");
     }
 
     #[test]

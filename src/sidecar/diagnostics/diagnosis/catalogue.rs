@@ -101,7 +101,8 @@ catalogue! {
         /// hour.
         ApplicationSlow = "application-slow", Warning, [Inbound], Logged, "the application is slow",
             "check what the application waits for: its database, other services, the CPU";
-        /// Three requests have [had no response](#single-endpoints) for 5 s, or clients gave up at least half of the recent requests.
+        /// Three requests have [had no response](#single-endpoints) for 5 s, or clients gave up at least half of the recent requests
+        /// after a wait of at least 1 s.
         ApplicationHanging = "application-hanging", Error, [Inbound], Logged, "the application hangs, or is too slow for its callers: ",
             "check whether the application runs, and what it waits for";
         /// In the last 10 minutes, the [list of allowed hosts](egress.md) denied a call, and it would do so again. The entry names the

@@ -68,6 +68,9 @@ impl RetryLoop<'_> {
                 (index, first.await)
             },
         };
+        if winner == other {
+            endpoints[index].live.waits().note_overdue(clock::now());
+        }
         metrics.record_hedge(if winner == other { HedgeOutcome::Won } else { HedgeOutcome::Lost });
         (winner, result)
     }

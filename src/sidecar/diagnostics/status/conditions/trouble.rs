@@ -54,6 +54,9 @@ impl Troubles {
                         continue;
                     }
                 }
+                if reading.shows_only_impatience(now) {
+                    (reading.waiting, reading.given_up, usual) = (0, 0, 0);
+                }
                 let owing = before.owing_since.get(&live.id()).copied();
                 let owing = owing.filter(|since| Some(*since) >= reading.responded_at).unwrap_or(now);
                 if reading.waiting > 0 || reading.given_up > 0 {
