@@ -294,6 +294,7 @@ pub(crate) fn entry(
         started,
         queued: Duration::ZERO,
         fault_delay_millis: 0,
+        is_from_visitor: false,
         sent: started,
         answered: started,
         ended: now,

@@ -13,6 +13,8 @@ pub struct Entry {
     pub texts: PackedTexts,
     /// Its listener.
     pub direction: Direction,
+    /// Whether it came through an entry point whose clients are not trusted.
+    pub is_from_visitor: bool,
     /// Its trace.
     pub trace: Option<TraceId>,
     /// Whether it arrived with a request ID.

@@ -36,7 +36,8 @@ impl Ring {
     pub(crate) fn push(&mut self, entry: Arc<Entry>, kept: Kept) {
         // A route that answers by itself may have no service.
         let route = matches!(entry.flag, Flag::Direct | Flag::Fault).then(|| entry.texts().route);
-        let own = FxBuildHasher.hash_one((entry.call(), route, entry.flag, entry.transfer.is_some(), kept));
+        let kind = (entry.flag, entry.transfer.is_some(), entry.is_from_visitor, kept);
+        let own = FxBuildHasher.hash_one((entry.call(), route, kind));
         let queue = self.queues.entry(own).or_default();
         queue.bytes += entry.size();
         self.bytes += entry.size();

@@ -23,6 +23,7 @@ fn entry(texts: &Texts<'_>, now: Mono) -> Entry {
         started: now,
         queued: Duration::ZERO,
         fault_delay_millis: 0,
+        is_from_visitor: false,
         sent: now,
         answered: now,
         ended: now,

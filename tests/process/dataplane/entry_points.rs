@@ -204,3 +204,30 @@ async fn the_status_names_an_outbound_listener_that_has_visitors() {
     let (code, output) = outrigger(&sidecar, &["status"]);
     assert!(output.contains("`listeners: [public]`"), "{code:?} {output}");
 }
+
+#[tokio::test]
+async fn visitors_who_ask_for_unpublished_paths_or_leave_early_cause_no_condition() {
+    let shop = App::script(async |mut connection| while connection.request().await.is_some() {}).await;
+    let sidecar = Sidecar::start(edge(&shop, json!({}))).await;
+    let public = address(&sidecar, "public").await;
+    let until_status = async |text| {
+        eventually(text, async || {
+            Some(sidecar.status().await["conditions"].to_string()).filter(|all| all.contains(text))
+        })
+        .await
+    };
+    // The subject of the test is a silence of more than 5 s, in which no visitor waits for long.
+    for _ in 0..40 {
+        assert_eq!(get(public, "shop", "/wp-login.php").await.status, 404);
+        let mut visitor = Client::connect(public).await;
+        visitor.send("GET /public HTTP/1.1\r\nhost: shop\r\n\r\n").await;
+        tokio::time::sleep(std::time::Duration::from_millis(180)).await;
+    }
+    assert_eq!(get(sidecar.outbound(), "typo", "/").await.status, 404);
+    let all = until_status("typo").await;
+    assert!(!all.contains("`shop`"), "{all}");
+
+    let mut patient = Client::connect(public).await;
+    patient.send("GET /public HTTP/1.1\r\nhost: shop\r\n\r\n").await;
+    until_status("endpoint-hanging").await;
+}

@@ -106,7 +106,10 @@ impl RequestRecord {
         let failure = failure.filter(|_| !is_intended || self.status >= 500);
         if let Some(permit) = &self.service_permit {
             let result = failure.map_or(RequestResult::Served, |failure| self.result(failure));
-            permit.service().count(result);
+            // Visitors leave when they like. If they have waited for long, their endpoint has noted that.
+            if failure.is_none() || result != RequestResult::Cancelled || !self.is_from_visitor() {
+                permit.service().count(result);
+            }
             if failure.is_none() && self.queued.total().is_some() {
                 permit.service().count_work_after_wait(self.queued.subtract_from(now.since(self.started)));
             }
@@ -147,6 +150,10 @@ impl RequestRecord {
                 RequestResult::Cancelled => |all| &mut all.cancelled,
             },
         );
+    }
+
+    fn is_from_visitor(&self) -> bool {
+        self.downstream.entry.as_ref().is_some_and(|entry| entry.params.ignores_hints())
     }
 
     fn original_destination(&self) -> Option<SocketAddr> {
@@ -255,6 +262,7 @@ impl RequestRecord {
         let entry = Entry {
             texts: texts.pack(),
             direction: call.direction,
+            is_from_visitor: self.is_from_visitor(),
             trace: self.trace,
             has_inherited_id: matches!(self.request_id, Some(RequestId::Received(_))),
             status: if self.flag == Flag::DownstreamClosed && self.head_sent_at.is_none() {

@@ -103,6 +103,14 @@ impl FailureGroups {
         let host = texts.host.split(':').next().unwrap_or_default().trim_end_matches(".mesh");
         let peer = match texts.service {
             _ if is_inbound => entry.call().ends("").0,
+            // To refuse what is not published is the job of an entry point, and visitors leave when they like.
+            _ if entry.is_from_visitor
+                && (texts.route.is_empty() || entry.flag == Flag::DownstreamClosed) =>
+            {
+                return;
+            }
+            // Their host must not choose who is blamed.
+            "" if entry.is_from_visitor => NO_ROUTE,
             // Outside the mesh, clients try addresses that they do not need.
             PASSTHROUGH if reason != "unknown_host" => return,
             "" | PASSTHROUGH => host,
