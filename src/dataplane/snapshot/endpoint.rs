@@ -13,7 +13,7 @@ use std::{
 };
 
 use super::{
-    ClusterLive, ClusterParams, FailureProtection, Waits,
+    ClusterLive, ClusterParams, Copies, FailureProtection, Waits,
     consecutive_failures::ConsecutiveFailures,
     recovery::{EndpointRecovery, HealthView},
 };
@@ -74,6 +74,8 @@ pub struct EndpointLive {
     outcomes: [AtomicU64; Outcome::ALL.len()],
     track_record: TrackRecord,
     waits: Waits,
+    /// The mirrored requests among its attempts.
+    pub copies: Copies,
     /// Reasons to display; never read by requests.
     health_results: Mutex<HealthResults>,
 }

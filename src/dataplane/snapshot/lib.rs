@@ -9,6 +9,7 @@ mod clients;
 mod cluster;
 mod cluster_live;
 mod consecutive_failures;
+mod copies;
 mod egress;
 mod endpoint;
 mod instance;
@@ -40,6 +41,7 @@ pub use admission::Admission;
 pub use clients::{Clients, OpenConnection, OpenStream, Remaining};
 pub use cluster::{Cluster, LoadChanges, Selections, Version, VersionSplit, Versions};
 pub use cluster_live::{ActiveRequest, ActiveRetry, ClusterLive, RequestResult};
+pub use copies::{Copies, OpenCopy};
 pub use endpoint::{Endpoint, EndpointId, EndpointLive, HealthResult, OnBehalfOf, ReportedHealth};
 pub use kubernetes::{
     Behind, KubernetesService, KubernetesServices, Location, Pods, ServicePort, Unassigned, UnassignedCalls,

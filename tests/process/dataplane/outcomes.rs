@@ -201,3 +201,47 @@ async fn long_polls_take_no_requests_from_their_endpoint_and_are_no_hang() {
     let counts = apps.each_ref().map(|app| app.requests().len());
     assert!(counts.iter().all(|count| *count > 20), "{counts:?}");
 }
+
+#[tokio::test]
+async fn copies_that_fail_cause_no_condition_at_the_caller() {
+    let good = App::with_body("fine").await;
+    let bad = App::responding(|_| b"HTTP/1.1 500 Oops\r\ncontent-length: 0\r\n\r\n".to_vec()).await;
+    let endpoint = |app: &App, version| json!({ "address": app.endpoint(), "tags": { "version": version } });
+    let mirror = json!({ "service": "api", "subset": { "version": "v2" } });
+    let sidecar = Sidecar::start(json!({
+        "routes": [{ "service": "api", "subset": { "version": "v1" }, "mirror": mirror }],
+        "services": { "api": { "endpoints": [endpoint(&good, "v1"), endpoint(&bad, "v2")] } },
+    }))
+    .await;
+    for _ in 0..20 {
+        assert!(is_served(&sidecar, GET).await);
+    }
+    wait_until("copies have failed", || bad.requests().len() >= 5).await;
+    // The conditions are checked once a second.
+    tokio::time::sleep(std::time::Duration::from_millis(2500)).await;
+    let conditions = sidecar.status().await["conditions"].to_string();
+    assert!(conditions.starts_with('[') && !conditions.contains("`api`"), "{conditions}");
+}
+
+#[tokio::test]
+async fn an_application_hangs_only_if_its_callers_have_waited_for_it() {
+    let app = App::script(async |mut connection| while connection.request().await.is_some() {}).await;
+    let sidecar =
+        Sidecar::start(json!({ "service": { "address": app.endpoint(), "protocol": "http1" } })).await;
+    let give_up_after = async |millis| {
+        let mut client = Client::connect(sidecar.inbound()).await;
+        client.send(GET).await;
+        tokio::time::sleep(std::time::Duration::from_millis(millis)).await;
+    };
+    let hangs = async || sidecar.status().await["conditions"].to_string().contains("application-hanging");
+    // The subject of the test is a silence of more than 5 s.
+    for _ in 0..45 {
+        give_up_after(150).await;
+    }
+    assert!(app.requests().len() >= 5 && !hangs().await);
+    eventually("the hang is found", async || {
+        give_up_after(1500).await;
+        hangs().await.then_some(())
+    })
+    .await;
+}

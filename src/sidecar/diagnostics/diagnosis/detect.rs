@@ -11,8 +11,9 @@ pub(crate) use self::calls::{LARGE_PERCENT, MIN_FAILURES, is_many};
 use super::{
     catalogue::{Concern, Kind, Severity},
     finding::{Fact, Finding, Findings, TCP_SUBJECT},
-    observations::{Observations, Silence, Silent, Survey},
+    observations::{Observations, Silence, Silent, Survey, harmed},
 };
+use outrigger_api::mesh::MemberStatus;
 use outrigger_identity::ca::Stamp;
 use outrigger_types::kubernetes::is_of_cluster;
 
@@ -56,9 +57,30 @@ pub(super) fn in_mesh(survey: &Survey) -> Vec<Finding<'_>> {
         }
         // The first is a setting of one machine, and the senders report the second.
         found.all.retain(|finding| !matches!(finding.kind, Kind::AdminUnrestricted | Kind::PortBlockedIn));
+        let mut own =
+            found.all.iter_mut().filter(|finding| finding.concerns == [Concern::Inbound]).peekable();
+        if own.peek().is_some() && gets_only_copies(survey, seen) {
+            own.for_each(|finding| finding.gets_only_copies = true);
+        }
         all.append(&mut found.all);
     }
     all
+}
+
+/// Whether a caller says so of `instance`, and no other caller has trouble that may come from it.
+fn gets_only_copies(survey: &Survey, instance: &Observations) -> bool {
+    let MemberStatus { node, service, .. } = &instance.member;
+    let mut is_mirror = false;
+    for call in survey.members.iter().flat_map(|seen| &seen.calls) {
+        match call.endpoints.iter().find(|endpoint| endpoint.name() == node) {
+            Some(endpoint) if endpoint.gets_only_copies => is_mirror = true,
+            Some(_) => return false,
+            None if call.service != *service => {}
+            None if harmed(&call.traffic.requests) > 0 || call.traffic.slowness.is_some() => return false,
+            None => {}
+        }
+    }
+    is_mirror
 }
 
 fn silence<'a>(found: &mut Findings<'a>, member: &'a Silent) {

@@ -168,9 +168,9 @@ pub(super) static RULES: &[Rule] = &[
     Rule(at(Call, SETTINGS).when(fails_calls), Explains, at(Call, CALLS)),
     Rule(at(Call, &[ServiceUnknown]), Explains, at(Call, &[CallsUnrouted])),
     Rule(at(Call, NO_ENDPOINT), Explains, at(Call, CALLS)),
-    Rule(at(Call, ENDPOINT), Explains, at(Call, CALLS)),
+    Rule(at(Call, ENDPOINT), Explains, at(Call, CALLS).when(is_not_injected)),
     Rule(at(Call, &[ServiceFailing, ServiceSlow]), Explains, at(Call, &[ConnectionsFailing, CallsCancelled])),
-    Rule(at(Call, CALLS), Explains, at(Call, &[CallsAffected])),
+    Rule(at(Call, CALLS), Explains, at(Call, &[CallsAffected]).when(is_not_injected)),
     Rule(at(Call, &[CallsDenied, CallsLimited, CallsRejected, CallsUnrouted, NameUnresolved]), Explains, at(Call, &[CallsAffected])),
 
     // From a call to the instance that makes it.
@@ -424,7 +424,7 @@ fn harms_calls(finding: &Finding<'_>) -> bool {
         Fact::Port(blocked) => blocked.port.carries_calls(),
         Fact::Silent(member) => member.cause != Silence::Dead || is_recent,
         Fact::Absent(_) => is_recent,
-        _ => true,
+        _ => !finding.gets_only_copies,
     }
 }
 
@@ -449,8 +449,14 @@ fn may_come_from_callee(finding: &Finding<'_>) -> bool {
         Fact::AllOut(call) if finding.follows_change && failed == 0 => {
             !call.endpoints.iter().all(|endpoint| matches!(endpoint.outage, Some((Outage::Unhealthy, _))))
         }
+        _ if !is_not_injected(finding) => false,
         _ => finding.kind != CallsAffected || failed > 0 || cancelled > 0 || stuck > 0,
     }
+}
+
+/// A delay that a route injects has no other cause.
+fn is_not_injected(finding: &Finding<'_>) -> bool {
+    !matches!(finding.fact, Fact::Failures(group) if group.is_delay())
 }
 
 fn waits_for_callee(finding: &Finding<'_>) -> bool {

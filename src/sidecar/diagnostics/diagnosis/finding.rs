@@ -36,6 +36,8 @@ pub(crate) struct Finding<'a> {
     /// The change of a setting that bears on it, and whether it began with that change.
     pub(crate) change: Option<&'a Change>,
     pub(crate) follows_change: bool,
+    /// Whether the callers that have trouble with its service send its instance only mirrored requests.
+    pub(crate) gets_only_copies: bool,
 }
 
 /// The details of a finding.
@@ -177,6 +179,7 @@ impl<'a> Findings<'a> {
             failures: None,
             change: None,
             follows_change: false,
+            gets_only_copies: false,
         });
         &mut self.all[index]
     }

@@ -125,12 +125,14 @@ fn cause(graph: &Graph<'_>, roots: &[usize], survey: &Survey, counts: &[Connecti
     let mut effects = Vec::new();
     let mut consequences = BTreeMap::<_, Vec<_>>::new();
     let mut concerns = BTreeSet::new();
+    let explained = reached.iter().map(|(index, _)| &graph.findings[*index]);
+    let delays: Vec<_> = explained.filter(|finding| finding.kind == Kind::CallsDelayed).collect();
     for (index, depth) in reached {
         let finding = &graph.findings[index];
         concerns.extend(finding.concerns.iter().map(|concern| concern.as_str()));
         if let Some((from, to)) = finding.caller.zip(finding.callee)
             && calls.insert((from, to))
-            && let Some(text) = words::effect(survey, counts, from, to)
+            && let Some(text) = words::effect(survey, counts, &delays, from, to)
         {
             insert(&mut effects, Effect { from: from.to_owned(), to: to.to_owned(), text, depth });
         }

@@ -57,6 +57,9 @@ pub(super) fn describe(group: &[&Finding<'_>], view: View) -> (String, String) {
         }
         _ => text(first, view),
     };
+    if group.iter().all(|finding| finding.gets_only_copies) {
+        text.push_str("; it gets mirrored requests, for which no caller waits");
+    }
     if let Some(change) = first.change {
         text = format!("{text}; {}", describe_change(change, first));
     }

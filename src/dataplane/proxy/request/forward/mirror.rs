@@ -115,6 +115,7 @@ impl MirrorRequest {
         };
         let chosen = picked.and_then(|index| Some((index, cluster.endpoints[index].admit(started)?)));
         let Some((index, mut admission)) = chosen else { return MirrorOutcome::Failed };
+        let mut copy = cluster.endpoints[index].live.copies.begin();
         let pool = self.worker.pools.for_endpoint(&cluster.endpoints[index], cluster);
         let timeout = mirror.timeout.map_or(MAX_TIMEOUT, |timeout| timeout.min(MAX_TIMEOUT));
         let timeouts = Timeouts { request: Some(timeout), caller: None, idle: timeout, upload: None };
@@ -124,16 +125,25 @@ impl MirrorRequest {
         match attempt::run(&pool, cluster, &mut self.outgoing, &mut deadline, started).await {
             Ok(upstream) => {
                 attempt_outcome::record_head(&mut admission, &upstream);
+                let of_head = Outcome::of_response(upstream.response.status(), upstream.response.headers());
+                if of_head != Outcome::Success {
+                    copy.settle(of_head);
+                }
                 let outcome = discard(upstream.response.into_body(), upstream.lease, &mut deadline).await;
                 if outcome == MirrorOutcome::Answered {
                     admission.on_end(Outcome::Success, clock::now());
+                    copy.settle(Outcome::Success);
                 } else if deadline.check_expired(clock::now()).is_none() {
                     admission.on_broken_off(clock::now());
+                    copy.settle(Outcome::LocalOrigin);
                 }
                 outcome
             }
             Err(error) => {
                 attempt_outcome::record_error(admission, &error, clock::now());
+                if let Some(outcome) = error.outcome() {
+                    copy.settle(outcome);
+                }
                 tracing::debug!(service = %cluster.params.name, %error, "mirrored request failed");
                 MirrorOutcome::Failed
             }

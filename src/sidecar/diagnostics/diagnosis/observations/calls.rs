@@ -33,7 +33,7 @@ observed! {
         versions: Vec<(String, usize)>,
         /// Whether it has `wait_for_instance`, and so is meant to have no instance at times.
         may_be_off: bool,
-        /// Those with a problem, and the others unless the source is [`Source::Members`].
+        /// Those with a problem or only copies, and the others unless the source is [`Source::Members`].
         endpoints: Vec<Endpoint>,
         /// Members of the service that are no endpoints, and those that have left.
         unused_members: Vec<String>,
@@ -53,6 +53,8 @@ observed! {
         version: Option<String>,
         /// Whether it is meant to get no requests at present.
         is_standby: bool,
+        /// Whether its recent requests were all mirrored ones. It then has neither `outage` nor `trouble`.
+        gets_only_copies: bool,
         outage: Option<(Outage, Error)>,
         trouble: Option<(Trouble, Time)>,
     }
@@ -65,7 +67,7 @@ observed! {
         is_tcp: bool,
         attempts: u64,
         failed_attempts: u64,
-        /// Not part of `attempts`.
+        /// Not part of `attempts`. Without those whose clients have left early.
         cancelled_attempts: u64,
         broken_off: u64,
         /// The current and the usual median in milliseconds, while they are far apart.

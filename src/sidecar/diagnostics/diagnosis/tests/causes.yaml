@@ -432,3 +432,34 @@ an instance that waits for an injected delay is not to blame:
         failures: [{ peer: pay, route: slow, reason: fault_delay, millis: 7000, count: 9, total: 9 }]
   is: error calls-delayed cart-1; cart>pay; web>cart
   says: [the route `slow`, is delayed by 7s]
+
+an instance that gets only copies has no effect on its callers:
+  mesh:
+    members:
+      - member: web-1
+        calls:
+          - service: pay
+            endpoint_count: 2
+            endpoints: [{ node: pay-2, gets_only_copies: true }]
+            traffic: { requests: { total: 100, cancelled: 30 } }
+      - &slow_mirror { member: pay-2, application: { traffic: { slowness: [500, 9] } } }
+  is: warning calls-cancelled web-1; web>pay | warning application-slow pay-2
+  says: [mirrored requests]
+
+an instance that gets copies from one caller may still harm another:
+  mesh:
+    members:
+      - { member: web-1, calls: [{ service: pay, endpoint_count: 2, endpoints: [{ node: pay-2, gets_only_copies: true }] }] }
+      - { member: cart-1, calls: [{ service: pay, endpoint_count: 2, traffic: { requests: { total: 100, cancelled: 30 } } }] }
+      - *slow_mirror
+  is: warning application-slow pay-2; cart>pay
+
+an injected delay does not follow from a slow instance:
+  mesh:
+    members:
+      - member: web-1
+        calls: [{ service: pay, endpoint_count: 2, traffic: { requests: { total: 9 } } }]
+        failures: [{ peer: pay, route: slow, reason: fault_delay, millis: 7000, count: 9, total: 9 }]
+      - *slow_mirror
+  is: warning calls-delayed web-1; web>pay | warning application-slow pay-2
+  says: [is delayed by 7s]

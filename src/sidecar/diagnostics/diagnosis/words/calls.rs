@@ -325,10 +325,12 @@ pub(super) fn denial(service: &str, denied: &DeniedCaller) -> String {
     format!("{by}{part} {} → {service}{ports}", denied.caller)
 }
 
-/// What happens to the calls of all instances of one service to another; `None` if there are none.
+/// What happens to the calls of all instances of one service to another; `None` if there are none. Of the injected
+/// delays, only `delays` belong to the cause.
 pub(crate) fn effect(
     survey: &Survey,
     connections: &[ConnectionCounts],
+    delays: &[&Finding<'_>],
     from: &str,
     to: &str,
 ) -> Option<String> {
@@ -370,8 +372,12 @@ pub(crate) fn effect(
     }
     let groups =
         callers().flat_map(|seen| &seen.failures).filter(|group| !group.is_inbound && group.peer == to);
-    let delay =
-        groups.clone().filter(|group| group.is_delay() && group.count > 0).map(|group| group.millis).max();
+    let delays = delays.iter().filter(|delay| delay.caller == Some(from) && delay.callee == Some(to));
+    let delay = delays
+        .filter_map(|delay| delay.failures)
+        .filter(|group| group.count > 0)
+        .map(|group| group.millis)
+        .max();
     parts.extend(delay.map(|delay| match delay {
         0 => "is delayed".to_owned(),
         _ => format!("is delayed by {}", millis(delay)),

@@ -9,8 +9,10 @@ mod capture;
 mod collect;
 mod disk;
 mod failures;
+mod mirrored;
 mod recent_calls;
 mod restart;
+mod same_user;
 mod streak;
 mod trend;
 mod trouble;
@@ -28,6 +30,7 @@ use self::{
     capture::{CaptureTests, Tested},
     collect::Collector,
     failures::FailureGroups,
+    mirrored::Mirrored,
     recent_calls::RecentCalls,
     trend::Trends,
     trouble::Troubles,
@@ -119,6 +122,7 @@ struct History {
     addresses: Addresses,
     bypass: Bypass,
     troubles: Troubles,
+    mirrored: Mirrored,
     recent_calls: RecentCalls,
     failures: FailureGroups,
     /// The last check at which the store knew the age of its state, and that age. It forgets it when its role changes.
@@ -274,6 +278,7 @@ impl Conditions {
         let is_cut_off =
             history.active.get(&(Kind::MeshCutOff, String::new())).is_some_and(|(_, checks)| *checks > 0)
                 && membership.as_ref().is_some_and(|mesh| mesh.view().hears_nobody);
+        history.mirrored.update(&snapshot, now);
         history.troubles.update(&snapshot, is_cut_off, now);
         state.journal.sample_connections(now);
         let connections = state.journal.connections(CHECK_INTERVAL, now);

@@ -10,7 +10,7 @@ use crate::diagnosis::{detect::MIN_FAILURES, observations::Traffic};
 use outrigger_api::sidecar::RequestCounts;
 use outrigger_policy::classify::Outcome;
 use outrigger_snapshot::{
-    Cluster, MeshSnapshot,
+    Cluster, Copies, MeshSnapshot,
     RequestResult::{Cancelled, Denied, Failed, Limited, Served},
 };
 use outrigger_types::Mono;
@@ -66,6 +66,8 @@ struct Counts {
     cancelled: u64,
     /// Attempts whose response broke off or stalled. Those whose client gave up are not part of `failures`.
     broken_off: u64,
+    /// The mirrored requests among `attempts` and `failures`. The counters wrap.
+    copies: [u32; 2],
     /// Requests that were served, failed, were denied, limited and cancelled. The counters wrap.
     results: [u32; 5],
 }
@@ -89,6 +91,9 @@ impl Counts {
                 .iter()
                 .map(|one| u64::from(one.live.waits().read().broken_off))
                 .sum(),
+            copies: [Copies::finished, Copies::failed].map(|count| {
+                cluster.endpoints.iter().map(|one| count(&one.live.copies)).fold(0, u32::wrapping_add)
+            }),
             results: [Served, Failed, Denied, Limited, Cancelled].map(|result| cluster.live.results(result)),
         }
     }
@@ -188,11 +193,15 @@ impl Trend {
         self.baseline = Some(baseline + (median - baseline) / time_constant);
     }
 
-    /// The last 10 to 20 seconds, without stuck requests and the attempts at removed endpoints. If that time has too few
-    /// requests to judge by, those of a streak.
+    /// The last 10 to 20 seconds, without stuck requests, copies and the attempts at removed endpoints. If that time has
+    /// too few requests to judge by, those of a streak.
     pub(super) fn traffic(&self) -> Traffic {
         let [now, _, before] = self.counts;
-        let attempts = now.attempts.saturating_sub(before.attempts);
+        // The sums fall if an endpoint is removed.
+        let [copies, failed_copies] = [0, 1].map(|at| {
+            u64::try_from(now.copies[at].wrapping_sub(before.copies[at]).cast_signed()).unwrap_or(0)
+        });
+        let attempts = now.attempts.saturating_sub(before.attempts + copies);
         let results @ [_, failed, denied, limited, cancelled] = now.results_since(before);
         let total = results.into_iter().fold(0, u32::saturating_add);
         let series = self.lasting.filter(|_| u64::from(total) < MIN_FAILURES);
@@ -201,7 +210,7 @@ impl Trend {
             is_series: series.is_some(),
             is_tcp: false,
             attempts,
-            failed_attempts: now.failures.saturating_sub(before.failures).min(attempts),
+            failed_attempts: now.failures.saturating_sub(before.failures + failed_copies).min(attempts),
             cancelled_attempts: now.cancelled.saturating_sub(before.cancelled),
             broken_off: now.broken_off.saturating_sub(before.broken_off).min(attempts),
             slowness: self.slowness(),

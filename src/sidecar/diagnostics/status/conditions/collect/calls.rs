@@ -104,7 +104,9 @@ impl Collector<'_> {
     fn is_idle(&self, cluster: &Cluster) -> bool {
         let traffic = self.outbound_traffic(cluster);
         let is_well = |endpoint: &Arc<Endpoint>| {
-            self.outage(endpoint, &traffic).is_none() && self.trouble(endpoint).is_none()
+            self.outage(endpoint, &traffic).is_none()
+                && self.trouble(endpoint).is_none()
+                && !self.history.mirrored.gets_only_copies(endpoint)
         };
         let has_calls = traffic.requests.total > 0 || traffic.attempts > 0 || traffic.queue.is_some();
         !has_calls && !cluster.endpoints.is_empty() && cluster.endpoints.iter().all(is_well)
@@ -123,15 +125,17 @@ impl Collector<'_> {
             _ => Source::Dns,
         };
         let endpoints = cluster.endpoints.iter().filter_map(|endpoint| {
-            let outage = self.outage(endpoint, &traffic);
+            let gets_only_copies = self.history.mirrored.gets_only_copies(endpoint);
+            let outage = self.outage(endpoint, &traffic).filter(|_| !gets_only_copies);
             let trouble = self.trouble(endpoint);
-            let has_problem = outage.is_some() || trouble.is_some();
-            (has_problem || source != Source::Members).then(|| observations::Endpoint {
+            let is_notable = outage.is_some() || trouble.is_some() || gets_only_copies;
+            (is_notable || source != Source::Members).then(|| observations::Endpoint {
                 address: endpoint.label.to_string(),
-                node: if has_problem { self.node_at(endpoint).map(str::to_owned) } else { None },
+                node: if is_notable { self.node_at(endpoint).map(str::to_owned) } else { None },
                 version: endpoint.tags.version().map(str::to_owned),
                 is_standby: cluster.is_standby(endpoint)
                     || cluster.versions.as_ref().is_some_and(|versions| versions.keeps_out(endpoint)),
+                gets_only_copies,
                 outage,
                 trouble,
             })
@@ -319,7 +323,10 @@ impl Collector<'_> {
     }
 
     fn trouble(&self, endpoint: &Endpoint) -> Option<(Trouble, Time)> {
-        self.history.troubles.of(endpoint).map(|(trouble, since)| (trouble, unix(wall_time(since))))
+        let found = self.history.troubles.of(endpoint);
+        found
+            .filter(|_| !self.history.mirrored.gets_only_copies(endpoint))
+            .map(|(trouble, since)| (trouble, unix(wall_time(since))))
     }
 
     fn node_at(&self, endpoint: &Endpoint) -> Option<&str> {
