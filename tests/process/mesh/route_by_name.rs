@@ -309,3 +309,24 @@ async fn each_listener_of_a_member_serves_only_what_is_meant_for_it() {
     }
     assert!(caller.run(&["routes", "ls", "-o", "json"]).contains("listener public"));
 }
+
+#[tokio::test]
+async fn a_service_that_has_left_the_file_is_a_problem_only_if_it_is_called_again() {
+    let mut caller = Caller::start(json!({ "services": { "alias": { "instances_of": "shop" } } })).await;
+    let _shop = caller.add("shop").await;
+    caller.until("alias", "shop").await;
+    // The conditions are checked once a second.
+    let two_checks = || tokio::time::sleep(std::time::Duration::from_millis(2500));
+    two_checks().await;
+    caller.web.edit(json!({ "services": null }));
+    caller.web.edit(json!({ "services": {} }));
+    assert_eq!(caller.web.reload().await.0, 200);
+    two_checks().await;
+    let conditions = async || caller.web.status().await["conditions"].to_string();
+    assert!(!conditions().await.contains("alias"), "{}", conditions().await);
+    assert_eq!(get(caller.web.outbound(), "alias", "/").await.status, 503);
+    eventually("it is missed", async || {
+        conditions().await.contains("`alias` has no endpoints").then_some(())
+    })
+    .await;
+}

@@ -28,6 +28,7 @@ struct Calls {
     at: Option<LastCall>,
     failed: u32,
     failed_at: Option<LastCall>,
+    is_in_file: bool,
 }
 
 impl RecentCalls {
@@ -39,12 +40,13 @@ impl RecentCalls {
         now: Mono,
     ) {
         let before = std::mem::take(self);
-        for cluster in snapshot.on_demand.iter().filter_map(|name| snapshot.cluster(name)) {
+        for cluster in &snapshot.clusters {
             let name = &cluster.params.name;
             let (last, failed) = (before.of(name), cluster.live.results(Failed));
             let calls = Calls {
                 ended: ended_requests(cluster),
                 at: if before.has_new_calls(cluster) { Some(LastCall::after(last.at, now)) } else { last.at },
+                is_in_file: snapshot.on_demand.binary_search(name).is_err(),
                 failed,
                 failed_at: if failed == last.failed {
                     last.failed_at
@@ -68,6 +70,12 @@ impl RecentCalls {
                     .iter()
                     .filter(|share| share.weight > 0)
                     .for_each(|share| self.note(&share.service, &before, now));
+            }
+        }
+        // A service is removed from the file on purpose. That is a problem only for those who call it afterwards.
+        for (name, calls) in &mut self.services {
+            if before.of(name).is_in_file {
+                (calls.at, calls.failed_at) = (None, None);
             }
         }
     }
