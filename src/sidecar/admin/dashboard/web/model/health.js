@@ -57,6 +57,8 @@ export function healthSummary(instances) {
   const affected = instances.filter(({ state }) => state === "affected").length;
   const healthy = countHealthy(instances);
   if (affected && affected + healthy === instances.length) return `${affected} affected`;
+  // They still serve, which "0 healthy" would deny.
+  if (instances.length && instances.every(({ state }) => state === "degraded")) return `${instances.length} degraded`;
   return `${healthy + affected} of ${instances.length} healthy`;
 }
 
