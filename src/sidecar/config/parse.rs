@@ -182,9 +182,19 @@ keys! {
     later ["rate_limits"];
 }
 
-/// Creates the configuration from a tree.
+/// Creates the configuration from the tree of a file.
 pub(super) fn bundle(
     root: &Node,
+    masked: Vec<String>,
+    environment: &dyn Environment,
+    report: &mut Report,
+) -> Option<Config> {
+    bundle_of((root, false), masked, environment, report)
+}
+
+/// Like [`bundle`], also for a tree that has shared records.
+pub(super) fn bundle_of(
+    (root, has_records): (&Node, bool),
     masked: Vec<String>,
     environment: &dyn Environment,
     report: &mut Report,
@@ -225,7 +235,8 @@ pub(super) fn bundle(
     }
     listeners::check_clashes(&bound, report);
     routes.check_references(&services.names, report);
-    listeners::check_forwards(&forwards, routes.service_refs(), &services, report);
+    // The mistake would be that of the listener, so no shared route is rejected for it.
+    listeners::check_forwards(&forwards, routes.service_refs().filter(|_| !has_records), &services, report);
     if let Some((params, span)) = &ext_authz {
         ext_authz::check(params, *span, &services, report);
     }

@@ -34,7 +34,7 @@ impl Base {
     pub(super) fn compose(&self, live: &[Candidate], scope: ParseScope) -> ComposeResult {
         let (root, masked) = self.tree(live, scope);
         let mut report = Report::default();
-        let bundle = parse::bundle(&root, masked, &self.environment, &mut report);
+        let bundle = parse::bundle_of((&root, true), masked, &self.environment, &mut report);
         let bundle = bundle.filter(|_| !report.failed()).and_then(|bundle| self.merge(bundle, live, scope));
         if let (Some(bundle), ParseScope::Needed) = (&bundle, scope) {
             self.find_shadowed(bundle, live, &mut report);
@@ -141,7 +141,7 @@ impl Base {
             }
         }
         for policy in of_kind(RecordKind::Policy) {
-            self.apply_policy(entries, policy, &mut masked);
+            self.apply_policy(entries, (policy, live), &mut masked);
         }
         for canary in of_kind(RecordKind::Canary) {
             canary.declare_target_service(entries);

@@ -197,6 +197,14 @@ impl Record {
         }
     }
 
+    /// Returns the names in `listeners`, if this is a route that has the key.
+    pub fn listeners(&self) -> Vec<String> {
+        let read = || yaml::read(std::str::from_utf8(&self.text).ok()?, &mut Report::default());
+        let node = (self.kind == RecordKind::Route).then(|| self.node().cloned().or_else(read)).flatten();
+        let items = node.iter().filter_map(|node| node.get("listeners")).flat_map(Node::items);
+        items.filter_map(|item| Some(item.scalar()?.text.clone())).collect()
+    }
+
     /// Returns the keys of the entry, without its name and `only`; empty if the text is invalid.
     pub fn keys(&self) -> Vec<String> {
         let read = || yaml::read(std::str::from_utf8(&self.text).ok()?, &mut Report::default());

@@ -22,11 +22,11 @@ impl Base {
         self.bundle().directory.by_name.is_some() || self.knows_service(service)
     }
 
-    /// Adds a policy to the services of the tree. Removes the secrets of overridden values from `masked`.
+    /// Adds one policy of `live` to the services of the tree. Removes the secrets of overridden values from `masked`.
     pub(super) fn apply_policy(
         &self,
         root: &mut Vec<Entry>,
-        candidate: &Candidate,
+        (candidate, live): (&Candidate, &[Candidate]),
         masked: &mut Vec<String>,
     ) {
         let Content::Map(keys) = candidate.entry().content else { return };
@@ -41,7 +41,7 @@ impl Base {
         let name = &*candidate.name;
         let at = services.iter().position(|service| service.key == name).unwrap_or_else(|| {
             let span = Span::new(candidate.offset, candidate.offset);
-            let content = Content::Map(self.implied_protocol(name).into_iter().collect());
+            let content = Content::Map(self.implied_protocol(name, live).into_iter().collect());
             services.push(Entry { key: name.to_owned(), key_span: span, value: Node { span, content } });
             services.len() - 1
         });
@@ -61,9 +61,14 @@ impl Base {
     }
 
     /// Returns the implied protocol of a service that the file only refers to, so that the policy does not change it.
-    fn implied_protocol(&self, name: &str) -> Option<Entry> {
-        let found = self.bundle().directory.clusters.get(*self.index().clusters.get(name)?)?;
-        (found.protocol == Protocol::Tcp).then(|| text_entry("protocol", "tcp", Span::default()))
+    /// A route of `live` says more than a TCP listener.
+    fn implied_protocol(&self, name: &str, live: &[Candidate]) -> Option<Entry> {
+        let directory = &self.bundle().directory;
+        let found = directory.clusters.get(*self.index().clusters.get(name)?)?;
+        let is_routed =
+            directory.presumed_tcp.contains(&found.name) && live.iter().any(|one| one.sends_to(name));
+        (found.protocol == Protocol::Tcp && !is_routed)
+            .then(|| text_entry("protocol", "tcp", Span::default()))
     }
 }
 

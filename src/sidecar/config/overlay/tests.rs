@@ -120,6 +120,31 @@ fn a_bad_record_is_left_out_with_its_reason_and_the_rest_applies() {
 }
 
 #[test]
+fn a_tcp_listener_takes_no_shared_route_away_unless_its_service_is_declared_as_tcp() {
+    let (route, policy) = (record("routes/a", "service: pay"), record("policies/pay", "connect_timeout: 1s"));
+    for (services, expected) in
+        [("{}", "applied"), ("{ pay: {} }", "applied"), ("{ pay: { protocol: tcp } }", "OR230")]
+    {
+        let base = base(&format!(
+            "version: 1\nservice: {{ name: web, address: '127.0.0.1:1' }}\nmtls: {{ mode: disabled }}\nservices: {services}\n\
+             listeners: {{ tcp: [{{ name: pay, address: '127.0.0.1:2', service: pay }}] }}\n\
+             mesh: {{ node: a, gossip_key: '{}', data_dir: /a, route_by_name: true }}",
+            "0123456789abcdef".repeat(4)
+        ));
+        for records in [&[route.clone()][..], &[route.clone(), policy.clone()]] {
+            let overlaid = base.overlay(records);
+            let (reasons, pay) = (reasons(&overlaid), &overlaid.bundle.directory.clusters[0]);
+            assert!(reasons[0].starts_with(expected), "{services}: {reasons:?}");
+            assert_eq!(
+                pay.protocol == outrigger_snapshot::Protocol::Tcp,
+                expected != "applied",
+                "{services}"
+            );
+        }
+    }
+}
+
+#[test]
 fn an_invalid_deny_rule_still_denies_its_source() {
     for (text, expected) in [
         ("{ source: x, action: deny, role: unknown }", Some(RuleSource::Service("x".into()))),
