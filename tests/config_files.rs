@@ -6,6 +6,7 @@ mod causes;
 mod defaults;
 #[path = "config/endpoints.rs"]
 mod endpoints;
+#[cfg(test)]
 #[path = "config/entry_points.rs"]
 mod entry_points;
 #[path = "config/etcd.rs"]

@@ -24,6 +24,8 @@ outrigger_types::text_enum! {
         Overridden = "overridden",
         /// Callers use a name of the service that the route lacks.
         OtherName = "other_name",
+        /// The requests arrive at a listener to which it does not apply.
+        OtherListener = "other_listener",
         /// The effective configuration stays as it is.
         Same = "same",
     }
@@ -68,7 +70,7 @@ fn without_effect(change: &SharedChange) -> String {
             Cause::NoSidecar | Cause::Shadowed if has_finding(key) => return None,
             // The line of the hidden part says more.
             _ if poll.hidden.iter().any(|part| (&part.key, &part.cause) == (key, cause)) => return None,
-            Cause::OtherName => return None,
+            Cause::OtherName | Cause::OtherListener => return None,
             Cause::NoSidecar => ("", "it applies to no running sidecar"),
             Cause::Shadowed => ("", "other routes or rules decide all of its requests"),
             Cause::Uncaptured => ("`egress` in ", "none of its sidecars captures connections"),
@@ -94,10 +96,14 @@ fn without_effect(change: &SharedChange) -> String {
 
 pub(crate) fn hidden_line(HiddenPart { key, setting, reason, services, .. }: &HiddenPart) -> String {
     let setting = setting.as_ref().map(|setting| format!("`{setting}` in ")).unwrap_or_default();
-    let place = if services.len() > 3 { counted(services.len(), "service") } else { services.join(", ") };
+    let place = match services.len() {
+        0 => String::new(),
+        1..=3 => format!(" at {}", services.join(", ")),
+        count => format!(" at {}", counted(count, "service")),
+    };
     format!(
         "warning: {}\n",
-        printable(&format!("{setting}`{key}` has no effect on some or all requests at {place}: {reason}"))
+        printable(&format!("{setting}`{key}` has no effect on some or all requests{place}: {reason}"))
     )
 }
 

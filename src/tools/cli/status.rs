@@ -288,7 +288,7 @@ fn format_running(status: &RunningStatus) -> String {
         ("outbound", optional_cell(listeners.outbound.as_deref())),
     ];
     lines.extend(
-        listeners.http.iter().map(|(name, address)| ("listener", cell(&format!("{address} ({name})")))),
+        listeners.http.iter().map(|(name, address)| ("listener", cell(format!("{address} ({name})")))),
     );
     lines.extend([("routes", status.routes.to_string()), ("endpoints", format_counts(&endpoints))]);
     if let Some(members) = &status.members {

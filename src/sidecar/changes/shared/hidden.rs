@@ -1,5 +1,5 @@
-//! Finds what keeps a changed route, rule, policy or canary from requests that it is meant for. Each sidecar asks the code that
-//! routes its requests and gives them their settings, so this needs no traffic.
+//! Finds what keeps a changed entry from requests that it is meant for, and which entries a changed route or rule hides. Each
+//! sidecar asks the code that routes its requests and gives them their settings, so this needs no traffic.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -7,7 +7,7 @@ use crate::preview::Cause;
 use outrigger_api::shared::HiddenPart;
 use outrigger_config::{ALL_SERVICES, CombinedConfig, Config, Record, RecordKind, RecordStatus, route_of};
 use outrigger_policy::{
-    call::CallParams,
+    call::{CallKey, CallParams},
     route::{RouteParams, RouteTable, Target, normalise_host},
 };
 use outrigger_snapshot::{MESH_DOMAIN, recent_requests::RecentRequests};
@@ -22,8 +22,8 @@ pub(super) fn find(
 ) -> Vec<HiddenPart> {
     let applied = records.iter().zip(&proposed.statuses);
     let applied = applied.filter(|(_, status)| matches!(status, RecordStatus::Applied(_)));
-    let applied: Vec<_> = applied.filter(|(record, _)| changed.contains(&record.key())).collect();
-    if applied.is_empty() {
+    let (new, old): (Vec<_>, Vec<_>) = applied.partition(|(record, _)| changed.contains(&record.key()));
+    if new.is_empty() {
         return Vec::new();
     }
     let (next, mut all) = (&proposed.bundle, Vec::new());
@@ -32,13 +32,13 @@ pub(super) fn find(
     let named = samples.iter().filter(|sample| sample.named_service.is_some());
     let called: HashSet<String> =
         named.map(|sample| normalise_host(sample.view().host).into_owned()).collect();
-    for (record, status) in applied {
+    let routes: Vec<_> = next.directory.routes.iter().map(|route| &**route).collect();
+    for (record, status) in &new {
         let name = &*record.name;
-        let mut found =
-            Vec::from_iter(status.shadowed_by().map(|by| part(Cause::Shadowed, None, by.to_owned())));
+        let mut found = Vec::from_iter(shadow(status));
         match record.kind {
             RecordKind::Route => {
-                let route = next.directory.routes.iter().find(|route| *route.name == *name);
+                let route = routes.iter().find(|route| *route.name == *name);
                 let missed =
                     route.map(|route| next.missed_names(route, &table, |host| called.contains(host)));
                 found.extend(missed.into_iter().flatten().map(|host| {
@@ -50,13 +50,18 @@ pub(super) fn find(
                 }));
             }
             RecordKind::Policy if name != ALL_SERVICES => {
-                found.extend(of_policy([current, next], &table, name))
+                let sides = calls_of(current, name).zip(calls_of(next, name));
+                let keys: Vec<_> =
+                    sides.iter().flat_map(|(before, after)| before.differing_keys(after)).collect();
+                found.extend(of_policy(next, (&table, &routes), name, &keys));
             }
-            RecordKind::Canary => found.extend(of_canary(next, &table, name)),
-            RecordKind::Policy | RecordKind::Intention | RecordKind::Limit | RecordKind::Task => {}
+            RecordKind::Canary => found.extend(of_canary((&table, &routes), name)),
+            RecordKind::Intention | RecordKind::Limit => found.extend(of_visitors(next, record)),
+            RecordKind::Policy | RecordKind::Task => {}
         }
         all.extend(found.into_iter().map(|one| HiddenPart { key: record.key(), ..one }));
     }
+    all.extend(hidden_by(&new, &old, next, &table));
     all.truncate(MAX_PARTS);
     all
 }
@@ -76,36 +81,80 @@ pub(super) fn total<'a>(reports: impl Iterator<Item = (&'a str, &'a [HiddenPart]
     joined.take(MAX_PARTS).collect()
 }
 
-fn of_policy(sides: [&Config; 2], table: &RouteTable, service: &str) -> Vec<HiddenPart> {
-    let [Some(before), Some(after)] = sides.map(|side| calls_of(side, service)) else { return Vec::new() };
-    let changed: Vec<_> = before.differing_keys(after).collect();
-    if changed.is_empty() {
-        return Vec::new();
+type Entry<'a> = (&'a Record, &'a RecordStatus);
+/// The table of all routes, and those of them that are of interest.
+type Routes<'a> = (&'a RouteTable, &'a [&'a RouteParams]);
+
+/// What the `new` routes and rules hide of the `old` entries.
+fn hidden_by(new: &[Entry<'_>], old: &[Entry<'_>], config: &Config, table: &RouteTable) -> Vec<HiddenPart> {
+    let is_new =
+        |kind: RecordKind, name: &str| new.iter().any(|(one, _)| one.kind == kind && *one.name == *name);
+    let routes = config.directory.routes.iter().filter(|route| is_new(RecordKind::Route, &route.name));
+    let routes: Vec<_> = routes.map(|route| &**route).collect();
+    let mut all = Vec::new();
+    for (record, status) in old {
+        let found = match record.kind {
+            RecordKind::Route | RecordKind::Intention => {
+                // The name of the other one is between backticks.
+                let by_new = |part: &HiddenPart| part.reason.split('`').any(|name| is_new(record.kind, name));
+                Vec::from_iter(shadow(status).filter(by_new))
+            }
+            RecordKind::Policy if !routes.is_empty() && !record.is_default() => {
+                let keys: Vec<_> =
+                    CallKey::ALL.into_iter().filter(|key| record.field(key.as_str()).is_some()).collect();
+                of_policy(config, (table, &routes), &record.name, &keys)
+            }
+            RecordKind::Canary => of_canary((table, &routes), &record.name),
+            RecordKind::Policy | RecordKind::Limit | RecordKind::Task => continue,
+        };
+        all.extend(found.into_iter().map(|one| HiddenPart { key: record.key(), ..one }));
     }
-    let mut found = diversions(table, service);
-    for (route, _) in targets(sides[1], service) {
-        let effective = route.calls_to(after);
-        found.extend(effective.differing_keys(after).filter(|key| changed.contains(key)).map(|key| {
+    all
+}
+
+fn shadow(status: &RecordStatus) -> Option<HiddenPart> {
+    status.shadowed_by().map(|by| part(Cause::Shadowed, None, by.to_owned()))
+}
+
+/// What hides these `keys` of the policy of `service`.
+fn of_policy(config: &Config, routes: Routes<'_>, service: &str, keys: &[CallKey]) -> Vec<HiddenPart> {
+    let Some(calls) = calls_of(config, service).filter(|_| !keys.is_empty()) else { return Vec::new() };
+    let mut found = diversions(routes, service);
+    for (route, _) in targets(routes.1, service) {
+        let effective = route.calls_to(calls);
+        found.extend(effective.differing_keys(calls).filter(|key| keys.contains(key)).map(|key| {
             part(Cause::Overridden, Some(key.as_str()), format!("the route `{}` sets its own", route.name))
         }));
     }
     found
 }
 
-fn of_canary(config: &Config, table: &RouteTable, service: &str) -> Vec<HiddenPart> {
-    let fixed = targets(config, service).filter(|(_, target)| !target.follows_canary());
+fn of_canary(routes: Routes<'_>, service: &str) -> Vec<HiddenPart> {
+    let fixed = targets(routes.1, service).filter(|(_, target)| !target.follows_canary());
     let fixed = fixed.map(|(route, _)| {
         part(Cause::Overridden, None, format!("the route `{}` chooses instances with `subset`", route.name))
     });
-    fixed.chain(diversions(table, service)).collect()
+    fixed.chain(diversions(routes, service)).collect()
+}
+
+/// A rule or rate limit for this sidecar's service seems to be for its visitors, but they do not call that service.
+fn of_visitors(config: &Config, record: &Record) -> Option<HiddenPart> {
+    record.sole_destination().filter(|service| **service == *config.directory.local.name)?;
+    let listener = &config.listeners.http.iter().find(|one| one.ignores_hints())?.name;
+    Some(part(
+        Cause::OtherListener,
+        None,
+        format!("it does not apply to the visitors of the listener `{listener}`"),
+    ))
 }
 
 /// The routes that send the calls for a name of `service` to other services.
-fn diversions(table: &RouteTable, service: &str) -> Vec<HiddenPart> {
+fn diversions((table, routes): Routes<'_>, service: &str) -> Vec<HiddenPart> {
     let diversion = |host: String| {
         let route = route_of(table, &host).filter(|_| table.has_host(&host))?;
         let targets = route.targets();
-        (!targets.is_empty() && targets.iter().all(|target| *target.service != *service)).then(|| {
+        let is_diverted = !targets.is_empty() && targets.iter().all(|target| *target.service != *service);
+        (is_diverted && routes.iter().any(|one| one.name == route.name)).then(|| {
             part(
                 Cause::Overridden,
                 None,
@@ -116,9 +165,11 @@ fn diversions(table: &RouteTable, service: &str) -> Vec<HiddenPart> {
     [service.to_owned(), format!("{service}{MESH_DOMAIN}")].into_iter().filter_map(diversion).collect()
 }
 
-fn targets<'c>(config: &'c Config, service: &'c str) -> impl Iterator<Item = (&'c RouteParams, &'c Target)> {
-    let routes = config.directory.routes.iter();
-    let all = routes.flat_map(|route| route.targets().iter().map(move |target| (&**route, target)));
+fn targets<'c>(
+    routes: &'c [&'c RouteParams],
+    service: &'c str,
+) -> impl Iterator<Item = (&'c RouteParams, &'c Target)> {
+    let all = routes.iter().flat_map(|route| route.targets().iter().map(move |target| (*route, target)));
     all.filter(move |(_, target)| *target.service == *service && target.weight > 0)
 }
 

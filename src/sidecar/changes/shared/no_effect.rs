@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, HashSet};
 
 use super::limit_effect::Flow;
 use crate::preview::Cause;
+use outrigger_api::shared::HiddenPart;
 use outrigger_config::{CombinedConfig, Config, Diff, Record, RecordKind, RecordStatus};
+use outrigger_policy::route::OUTBOUND_LISTENER;
 use outrigger_process::{records::RecordState, state::Running};
 
 /// Whether each cause holds at one sidecar, for the entries that apply there before or after the change. Causes are names, so
@@ -49,13 +51,11 @@ pub(super) fn judge(
             (Cause::Overridden, is_overridden),
             (Cause::Same, Some(is_same)),
         ];
-        Some((
-            record.key(),
-            causes
-                .into_iter()
-                .filter_map(|(cause, holds)| Some((cause.as_str().to_owned(), holds?)))
-                .collect(),
-        ))
+        let causes =
+            causes.into_iter().filter_map(|(cause, holds)| Some((cause.as_str().to_owned(), holds?)));
+        let listeners =
+            record.listeners().into_iter().filter(|name| current.listeners.entry_point(name).is_some());
+        Some((record.key(), causes.chain(listeners.map(|name| (lack_of(&name), false))).collect()))
     };
     records
         .iter()
@@ -80,6 +80,35 @@ pub(super) fn total(
         Some((key, cause.as_str().to_owned()))
     };
     records.iter().filter(|record| is_judged(record, changed)).map(Record::key).filter_map(cause).collect()
+}
+
+/// The listeners that the changed routes name and no sidecar has, given the verdicts of all.
+pub(super) fn missing_listeners(
+    records: &[Record],
+    changed: &HashSet<String>,
+    all: &[&Verdicts],
+) -> Vec<HiddenPart> {
+    let mut parts = Vec::new();
+    for record in records.iter().filter(|record| is_judged(record, changed)) {
+        let key = record.key();
+        let exists = |name: &str| {
+            all.iter().filter_map(|one| one.get(&key)).any(|one| one.contains_key(&lack_of(name)))
+        };
+        let missing =
+            record.listeners().into_iter().filter(|name| name != OUTBOUND_LISTENER && !exists(name));
+        parts.extend(missing.map(|name| HiddenPart {
+            key: key.clone(),
+            cause: Cause::NoSidecar.as_str().to_owned(),
+            reason: format!("no running sidecar has a listener `{name}`"),
+            ..HiddenPart::default()
+        }));
+    }
+    parts
+}
+
+/// The cause that a sidecar with this listener refutes.
+fn lack_of(listener: &str) -> String {
+    format!("no_listener:{listener}")
 }
 
 fn is_judged(record: &Record, changed: &HashSet<String>) -> bool {

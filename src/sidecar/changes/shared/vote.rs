@@ -278,11 +278,11 @@ impl Voter {
             .chain([(&*config.directory.local.name, &own)]);
         // The change may have its effect at a sidecar that has not reported.
         let verdicts: Option<Vec<_>> = all.clone().map(|(_, one)| one.verdicts.as_ref()).collect();
-        let no_effect = verdicts
-            .filter(|_| not_asked == 0)
-            .map(|all| no_effect::total(&records, &changed, &all))
-            .unwrap_or_default();
-        let found = findings(all);
+        let mut found = findings(all);
+        if let Some(all) = verdicts.filter(|_| not_asked == 0) {
+            found.no_effect = no_effect::total(&records, &changed, &all);
+            found.hidden.extend(no_effect::missing_listeners(&records, &changed, &all));
+        }
         let (votes, effects): (Vec<Vote>, Vec<Prediction>) = responses.into_iter().unzip();
         let mut total = TotalEffect::default();
         effects.into_iter().chain([own]).for_each(|effect| total.add(effect.routes));
@@ -291,7 +291,7 @@ impl Voter {
         } else {
             None
         };
-        let poll = Poll { votes, not_asked, effect, access, no_effect, ..found };
+        let poll = Poll { votes, not_asked, effect, access, ..found };
         VoteResult { poll, own_node, is_concerned: concerned }
     }
 

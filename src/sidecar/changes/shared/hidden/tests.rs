@@ -88,6 +88,44 @@ fn a_route_for_visitors_misses_no_name_and_hides_only_what_concerns_its_own_requ
 }
 
 #[test]
+fn a_new_route_or_rule_is_told_what_it_hides() {
+    let (policy, canary) =
+        (("policies/pay", "{ timeout: 1s }"), ("canaries/pay", "{ to: version=v2, percent: 5 }"));
+    let pinned =
+        ("routes/a", "{ match: { hosts: [pay] }, service: pay, subset: { version: v1 }, timeout: 5s }");
+    assert_eq!(
+        reasons("", &[policy, canary, pinned]),
+        ["all: the route `a` chooses instances with `subset`", "timeout: the route `a` sets its own"]
+    );
+    let unrelated = ("routes/c", "{ match: { hosts: [cart] }, service: cart }");
+    assert_eq!(reasons("", &[policy, canary, pinned, ("routes/b", pinned.1), unrelated]), [""; 0]);
+    assert_eq!(
+        reasons("", &[("routes/b", pinned.1), pinned]),
+        ["all: route `a` matches all of its requests"]
+    );
+    let rules = [
+        ("intentions/b", "{ source: anonymous, action: allow, destination: web }"),
+        ("intentions/a", "{ source: anonymous, action: deny, destination: web }"),
+    ];
+    assert_eq!(reasons("", &rules), ["all: rule `a` takes precedence"]);
+}
+
+#[test]
+fn a_rule_or_limit_for_the_service_of_an_edge_is_not_for_its_visitors() {
+    let public = "http: [{ name: public, address: '0.0.0.0:80' }]";
+    for entry in [
+        ("intentions/a", "{ source: anonymous, action: deny, destination: web }"),
+        ("ratelimits/a", "{ destination: web, rate: 1/m }"),
+    ] {
+        assert_eq!(
+            reasons(public, &[entry]),
+            ["all: it does not apply to the visitors of the listener `public`"]
+        );
+        assert_eq!(reasons("", &[entry]), [""; 0]);
+    }
+}
+
+#[test]
 fn a_captured_caller_needs_the_long_name_in_a_route() {
     let short = ("routes/a", "{ match: { hosts: [pay], path: /a }, service: pay }");
     assert_eq!(
