@@ -1,4 +1,7 @@
 {{- if include "outrigger.nodeAgent" . }}
+{{- if ((lookup "v1" "Namespace" "" "outrigger-nodes").metadata).deletionTimestamp }}
+  {{- fail "The earlier agents are still being removed. Run `kubectl wait --for=delete namespace/outrigger-nodes`, and try again." }}
+{{- end }}
 # Not the namespace of the servers: that can stay `restricted`, and whoever may start pods there gets no rights on the nodes.
 apiVersion: v1
 kind: Namespace

@@ -285,6 +285,8 @@ pub(crate) enum Silence {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum CaptureGap {
     AllRules,
+    /// The calls of a program in the pod that has the sidecar's user.
+    SameUser,
     /// The addresses of some members.
     Members,
     /// The hosts outside the mesh, although there is a list of allowed ones.

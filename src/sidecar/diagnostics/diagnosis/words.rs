@@ -267,6 +267,10 @@ fn capture(gap: CaptureGap) -> String {
         "`connect()` succeeds for closed ports and absent hosts, so clients may not fail over";
     match gap {
         CaptureGap::AllRules => Kind::CaptureMissing.entry().text.to_owned(),
+        CaptureGap::SameUser => {
+            "a program in this pod runs as the sidecar's user, so its calls bypass the mesh and any list of allowed hosts"
+                .to_owned()
+        }
         CaptureGap::Members => {
             "the firewall's rules lack the addresses of some members, so programs call them in plaintext"
                 .to_owned()

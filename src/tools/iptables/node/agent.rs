@@ -81,14 +81,17 @@ fn serve(pid: u32, pod: Namespace) -> io::Result<String> {
     sidecar.connect(&socket_address()?)?;
     // The application shares the namespace, and must not change the rules that confine it.
     let peer = socket_peercred(&sidecar)?;
-    let request =
-        match (read_line(&sidecar)?, is_sidecar_user(peer.pid.as_raw_nonzero().get(), peer.uid.as_raw())) {
-            (line, true) => line.parse::<Request>(),
-            (_, false) => Err("only user 1337, that of the sidecar, may ask".to_owned()),
-        };
-    let name = request
-        .as_ref()
-        .map_or_else(|_| format!("process {pid}"), |request| format!("pod {:.320}", request.pod));
+    let line = read_line(&sidecar)?;
+    let is_sidecar = is_sidecar_user(peer.pid.as_raw_nonzero().get(), peer.uid.as_raw());
+    let request = match is_sidecar {
+        true => line.parse::<Request>(),
+        false => Err("only user 1337, that of the sidecar, may ask".to_owned()),
+    };
+    // The name is read by itself, because an option may be invalid.
+    let name = match line.split(' ').next().filter(|_| is_sidecar).map(str::parse::<Request>) {
+        Some(Ok(Request { pod, .. })) => format!("pod {pod:.320}"),
+        Some(Err(_)) | None => format!("process {pid}"),
+    };
     let result = request.and_then(|request| apply(&request.options));
     let (verdict, text, summary) = match &result {
         Ok(warnings) => (DONE, warnings, "the rules are written".to_owned()),

@@ -6,6 +6,7 @@ use std::{
     io::{self, Read as _, Write as _},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::PathBuf,
+    sync::{Mutex, PoisonError},
     time::Duration,
 };
 
@@ -15,7 +16,8 @@ use socket2::{Domain, Socket, Type};
 use super::{ASKING, DONE, MAX_MESSAGE_BYTES, agent::APPLY_TIMEOUT, socket_address};
 use crate::{apply::is_ipv6_used, from_config::DEFAULT_OUTBOUND_PORT};
 use outrigger_net::capture::report::{STRANGERS, USUAL_PORT};
-use outrigger_rt::files::remove_if_exists;
+use outrigger_rt::{clock, files::remove_if_exists};
+use outrigger_types::Mono;
 
 /// A sidecar that waits for its rules. The main thread must create and drop it, because the process has the name of that thread.
 pub struct Asker {
@@ -25,6 +27,8 @@ pub struct Asker {
     /// may have been killed before the rest. The file alone proves nothing either: it outlasts the pod's network namespace.
     receipt: PathBuf,
     former_name: CString,
+    /// The last failure in which an agent had a part, and its time.
+    last_failure: Mutex<Option<(Mono, String)>>,
 }
 
 impl Asker {
@@ -39,7 +43,13 @@ impl Asker {
         listener.set_read_timeout(Some(ACCEPT_TIMEOUT))?;
         let former_name = name()?;
         set_name(ASKING)?;
-        Ok(Self { listener, request: format!("{pod} {options}\n"), receipt, former_name })
+        Ok(Self {
+            listener,
+            request: format!("{pod} {options}\n"),
+            receipt,
+            former_name,
+            last_failure: Mutex::default(),
+        })
     }
 
     /// Succeeds if the pod's connections are redirected, and returns the warnings of the agent. That needs no agent if only the
@@ -52,10 +62,18 @@ impl Asker {
         if let Some(Ok(())) = earlier {
             return Ok(String::new());
         }
-        let Ok((agent, _)) = self.listener.accept() else { return Err(NO_AGENT.to_owned()) };
+        let last = &mut *self.last_failure.lock().unwrap_or_else(PoisonError::into_inner);
+        let Ok((agent, _)) = self.listener.accept() else {
+            let recent = last.as_ref().filter(|(at, _)| clock::now().since(*at) < AGENT_PAUSE);
+            return Err(recent.map_or(NO_AGENT, |(_, why)| why).to_owned());
+        };
+        self.ask(&agent).inspect_err(|why| *last = Some((clock::now(), why.clone())))
+    }
+
+    fn ask(&self, agent: &Socket) -> Result<String, String> {
         let file_error = |error| format!("cannot write {}: {error}", self.receipt.display());
         remove_if_exists(&self.receipt).map_err(file_error)?;
-        let answer = self.exchange(&agent).unwrap_or_default();
+        let answer = self.exchange(agent).unwrap_or_default();
         let (verdict, text) =
             answer.split_once('\n').ok_or("the agent of the node has stopped before it answered")?;
         if verdict != DONE {
@@ -121,7 +139,9 @@ fn call(stranger: IpAddr) -> io::Result<()> {
 }
 
 const NO_AGENT: &str = "no agent of its node has answered. Set nodeAgent.enabled in the chart, and check this node's pod in the \
-                        namespace outrigger-nodes";
+                        namespace outrigger-nodes. If the agent was turned off, replace this pod";
+/// An agent that is running comes back sooner, unless its node is very busy.
+const AGENT_PAUSE: Duration = Duration::from_secs(15);
 /// The agent looks twice a second.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A redirected call is answered by the pod's own kernel.

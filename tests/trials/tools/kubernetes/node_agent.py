@@ -19,7 +19,7 @@ from tools.kubernetes.site import (GATEWAY, SERVERS, allow, apply, attempt, comm
 
 AGENTS = "outrigger-nodes"
 SPACE = "locked"
-REDIS = "localhost/redis:1"
+REDIS, SAME_USER = "localhost/redis:1", "localhost/same-user:1"
 HUNDRED = 100
 # What a compromised application would send to open its pod. It listens as the sidecar does, and prints the answer.
 IMPOSTOR = """import socket
@@ -147,6 +147,19 @@ def same_rules() -> None:
     check(f"x-caller: {caller}\n" in head.lower(), "  sees the address of its caller", head)
     expect("outside/plain", f"http://{address}:8081/", "200 by-agent/", "  and has its skipped port open", 1)
     kubectl("delete namespace open --wait=false")
+
+
+def user_of_an_image() -> None:
+    locked_shop()
+    nodes.load_image(images.write(site.folder(), SAME_USER, images.busybox(), [], "1337"))
+    one = pod("same", "other", image=SAME_USER, command=["httpd", "-f", "-p", "8080"], readinessProbe=None)
+    for holder in (one["spec"], *one["spec"]["containers"]):
+        holder.get("securityContext", {}).pop("runAsUser", None)
+    apply(SPACE, one)
+    ready(SPACE, "same")
+    site.status_says(f"{SPACE}/same", "runs as the sidecar's user", "the status names an image with the sidecar's user", 90)
+    check("capture-missing" not in (said := site.status_of(f"{SPACE}/web")), "  and not another pod", said)
+    kubectl(f"delete -n {SPACE} pod/same --wait=false --grace-period=1")
 
 
 def state_of(one: Json, container: str) -> Json:
@@ -314,6 +327,10 @@ def there_and_back() -> None:
             replace_pods(with_agent=False)
         check(not seen, "  and none was in plaintext", seen[:3])
         turn_on()
+        run("helm", "upgrade", "outrigger", "deploy/helm/outrigger", "-n", SERVERS, "--reuse-values", "--set=nodeAgent.enabled=false")
+        early = attempt("sh", "-c", commands("Pods without privileges")[0])
+        check("kubectl wait --for=delete" in early.stderr, "an upgrade says so if the earlier agents are not gone yet", early)
+        turn_on()
         replace_pods(with_agent=True)
         kubectl("delete namespaces prod plain")
         shell(commands("Remove")[-1])
@@ -326,4 +343,4 @@ def there_and_back() -> None:
     site.shop.cache_clear()
 
 
-CASES = (restricted_namespace, same_rules, agent_is_down, hundred_pods, there_and_back)
+CASES = (restricted_namespace, same_rules, user_of_an_image, agent_is_down, hundred_pods, there_and_back)

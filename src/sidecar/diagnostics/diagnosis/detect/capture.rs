@@ -10,10 +10,8 @@ use outrigger_net::capture::report::Fault;
 pub(super) fn detect(found: &mut Findings<'_>) {
     let process = &found.seen.process;
     if let Some(gap) = process.capture_gap {
-        found.add(
-            if gap == CaptureGap::AllRules { CaptureMissing } else { CaptureIncomplete },
-            Fact::Capture(gap),
-        );
+        let is_missing = matches!(gap, CaptureGap::AllRules | CaptureGap::SameUser);
+        found.add(if is_missing { CaptureMissing } else { CaptureIncomplete }, Fact::Capture(gap));
     }
     for fault in &process.capture_faults {
         let (kind, subject) = match fault {

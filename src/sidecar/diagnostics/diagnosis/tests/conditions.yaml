@@ -94,6 +94,11 @@ no firewall rules:
   seen: { process: { capture_gap: all_rules } }
   is: error capture-missing
 
+an image whose user is that of the sidecar:
+  seen: { process: { capture_gap: same_user } }
+  is: error capture-missing
+  says: [bypass the mesh, runAsUser]
+
 members that are not captured:
   seen: { process: { capture_gap: members } }
   is: warning capture-incomplete

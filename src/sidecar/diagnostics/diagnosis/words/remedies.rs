@@ -146,6 +146,7 @@ fn capture(gap: CaptureGap) -> Option<String> {
     const WATCH: &str = "`outrigger iptables watch` must run: `systemctl restart outrigger-interfaces`; if this stays, read the \
         log of that unit, and check that the sidecar can write to `mesh.data_dir`";
     match gap {
+        CaptureGap::SameUser => Some("give its container another `runAsUser` than 1337".to_owned()),
         CaptureGap::Members | CaptureGap::Hosts => Some(WATCH.to_owned()),
         CaptureGap::OutboundRule(port) => Some(format!(
             "add a rule that says who may connect there, and so reach every host on the list, such as \

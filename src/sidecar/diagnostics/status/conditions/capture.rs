@@ -5,13 +5,16 @@ use std::{
     collections::BTreeMap,
     fs,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
 use futures_util::future::join_all;
 
-use super::Parts;
+use super::{Parts, same_user::SameUser};
 use crate::status::endpoint_state::unix;
 use outrigger_api::sidecar::{CaptureStatus, CapturedPort};
 use outrigger_identity::ca::Stamp;
@@ -30,6 +33,8 @@ use outrigger_types::{EndpointAddress, Mono};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Before the application is tried again, unless it has answered.
 const REPEAT: Duration = Duration::from_secs(5);
+/// Between two looks at the sockets of a pod. Each walks through the connections of the whole node.
+const SOCKETS_INTERVAL: Duration = Duration::from_secs(30);
 /// Three times the longest pause between two tests of `outrigger iptables watch`.
 const MAX_AGE_SECONDS: u64 = 15 * 60;
 /// Most members whose addresses are considered for a test.
@@ -38,7 +43,11 @@ const NOT_VERIFIED: &str = "not verified";
 
 /// The latest results.
 #[derive(Default)]
-pub(super) struct CaptureTests(Mutex<Arc<Tested>>);
+pub(super) struct CaptureTests {
+    tested: Mutex<Arc<Tested>>,
+    /// Whether another program of this pod has the sidecar's user.
+    pub(super) is_user_shared: AtomicBool,
+}
 
 #[derive(Default)]
 pub(super) struct Tested {
@@ -63,16 +72,20 @@ impl CaptureTests {
     }
 
     pub(super) fn latest(&self) -> Arc<Tested> {
-        Arc::clone(&self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.tested.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     fn publish(&self, tested: Tested) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(tested);
+        *self.tested.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(tested);
     }
 
     async fn run(self: Arc<Self>, parts: Arc<Parts>) {
-        let mut tried_at = Mono::ZERO;
+        let (mut tried_at, mut next_look, mut sockets) = (Mono::ZERO, Mono::ZERO, SameUser::default());
         loop {
+            if clock::now() >= next_look && is_pod(&parts) {
+                self.is_user_shared.store(run_blocking(|| sockets.look()), Relaxed);
+                next_look = clock::now().after(SOCKETS_INTERVAL);
+            }
             let (last, report) = (self.latest(), run_blocking(|| current_report(unix(parts.state.started))));
             let application = match parts.state.running().bundle.directory.local.address {
                 Some(EndpointAddress::Tcp(address)) => Some(address),
@@ -116,10 +129,11 @@ impl Tested {
     }
 
     /// The part of the status. `are_rules_gone` if the sidecar has found that since the test.
-    pub(super) fn status(&self, are_rules_gone: bool) -> CaptureStatus {
+    pub(super) fn status(&self, are_rules_gone: bool, is_pod: bool) -> CaptureStatus {
         let Some(report) = self.report.as_ref().filter(|_| !are_rules_gone) else {
             let reason = match are_rules_gone {
                 true => "the rules are gone",
+                false if is_pod => "the rules of a pod are tested only when it starts",
                 false => "this sidecar sees no recent test of `outrigger iptables watch`",
             };
             return CaptureStatus {
@@ -144,6 +158,10 @@ impl Tested {
             ports: report.ports().into_iter().map(port).collect(),
         }
     }
+}
+
+pub(super) fn is_pod(parts: &Parts) -> bool {
+    parts.cell.load().kubernetes.as_ref().is_some_and(|services| services.node().is_some())
 }
 
 /// The entries in the kernel's table of connections, and their limit.
@@ -187,7 +205,8 @@ mod tests {
             let report =
                 Report { inbound: [8080, 9090, 9091, 9092].map(at).to_vec(), listening, ..Report::default() };
             let answers = [(8080, false), (9090, true), (9091, false)].into();
-            let status = Tested { report: Some(report), answers, application: Some(8080) }.status(false);
+            let status =
+                Tested { report: Some(report), answers, application: Some(8080) }.status(false, false);
             status.ports.into_iter().map(|port| port.members).collect::<Vec<_>>()
         };
         assert_eq!(members(&[[10, 0, 0, 1]]), ["blocked", "served", NOT_VERIFIED, NOT_VERIFIED]);

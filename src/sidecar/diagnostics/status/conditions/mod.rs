@@ -172,7 +172,8 @@ impl Conditions {
     pub(crate) fn capture(&self) -> Option<CaptureStatus> {
         let history = self.lock();
         let is_captured = self.parts.state.running().bundle.listeners.transparent;
-        is_captured.then(|| history.tested.status(history.capture_gap == Some(CaptureGap::AllRules)))
+        let are_rules_gone = history.capture_gap == Some(CaptureGap::AllRules);
+        is_captured.then(|| history.tested.status(are_rules_gone, capture::is_pod(&self.parts)))
     }
 
     /// Names of the conditions, for clients without a token.
@@ -247,6 +248,9 @@ impl Conditions {
             && net::redirects_virtual_addresses(dns.port()).await == Some(false)
         {
             return Some(CaptureGap::AllRules);
+        }
+        if self.capture.is_user_shared.load(std::sync::atomic::Ordering::Relaxed) {
+            return Some(CaptureGap::SameUser);
         }
         if capture.lacks_members_since.is_some_and(|since| clock::now().since(since) > CAPTURE_DELAY) {
             return Some(CaptureGap::Members);
