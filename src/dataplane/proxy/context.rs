@@ -221,7 +221,7 @@ pub(crate) struct Downstream {
     /// Limits, as they were when the connection was accepted.
     pub(crate) limits: Arc<ListenersParams>,
     /// Original destination of a redirected connection.
-    pub(crate) intercepted: Option<Intercepted>,
+    pub(crate) intercepted: Option<Box<Intercepted>>,
     /// Set if the application gets the requests of this inbound connection from the caller's address.
     pub(crate) caller_address: Option<Box<CallerAddress>>,
     pub(crate) resolved: resolved::ResolvedHosts,

@@ -87,6 +87,22 @@ async fn requests_share_one_connection_to_an_http2_endpoint() {
 }
 
 #[tokio::test]
+async fn small_bodies_that_fit_the_window_of_an_endpoint_do_not_make_its_connection_look_congested() {
+    let (app, gate, waiting) = gated(h2::server::Builder::new()).await;
+    let sidecar = Sidecar::start(http2_config(&app)).await;
+    gate.add_permits(1);
+    assert_eq!(get(sidecar.outbound(), "h", "/").await.text(), "at last");
+    let client = Http2::connect(sidecar.outbound()).await;
+    let mut responses = Vec::new();
+    for _ in 0..20 {
+        let post = http::Request::post("http://h/").body(vec![b'x'; 300].into()).expect("valid");
+        responses.push(client.begin(post, None).await);
+    }
+    wait_until("all 20 requests reach the endpoint", || waiting.load(Ordering::SeqCst) == 21).await;
+    assert_eq!(app.accepted(), 1);
+}
+
+#[tokio::test]
 async fn another_connection_is_opened_when_the_streams_of_one_are_used_up() {
     let mut settings = h2::server::Builder::new();
     settings.max_concurrent_streams(2);

@@ -151,10 +151,10 @@ pub(crate) struct Sweeper {
 
 struct Watched {
     state: Weak<ConnState>,
-    limits: TimeLimits,
+    limits: Arc<ListenersParams>,
     group: ClientGroup,
     entry: Option<Arc<EntryPoint>>,
-    permission: Option<ConnectionPermission>,
+    permission: Option<Box<ConnectionPermission>>,
     round: u32,
 }
 
@@ -177,13 +177,14 @@ impl Sweeper {
     pub(crate) fn watch(
         &self,
         state: &Rc<ConnState>,
-        limits: &ListenersParams,
+        limits: &Arc<ListenersParams>,
         (side, entry): (Direction, Option<Arc<EntryPoint>>),
         permission: Option<ConnectionPermission>,
         round: u32,
     ) {
         let (state, group) = (Rc::downgrade(state), ClientGroup::of(side, entry.as_deref()));
-        let watched = Watched { state, limits: limits.into(), group, entry, permission, round };
+        let (limits, permission) = (Arc::clone(limits), permission.map(Box::new));
+        let watched = Watched { state, limits, group, entry, permission, round };
         self.connections.borrow_mut().push(watched);
     }
 
@@ -238,13 +239,13 @@ impl Sweeper {
         let (mut idle_since, mut older_streams) = (self.room.oldest_arriving(), 0);
         self.connections.borrow_mut().retain(|watched| {
             let Some(state) = watched.state.upgrade() else { return false };
-            match watched.permission.as_ref().map_or(Disposition::Keep, check) {
+            match watched.permission.as_deref().map_or(Disposition::Keep, check) {
                 Disposition::Keep if watched.may_stay(round, is_leaving) => {}
                 Disposition::Keep | Disposition::Drain => state.request_graceful(),
                 Disposition::Abort => state.abort(),
             }
             older_streams += u32::from(watched.round != round && state.work() != Work::Requests);
-            if let Some(expired) = state.sweep(now, &watched.limits) {
+            if let Some(expired) = state.sweep(now, &TimeLimits::from(&*watched.limits)) {
                 tracing::debug!(limit = expired.as_str(), "client connection timed out");
             }
             let longest = &mut idle_since[watched.group as usize];
@@ -266,7 +267,7 @@ impl Sweeper {
             match (watched.group, watched.state.upgrade().map(|state| state.work())) {
                 // The streams of an edge listener go to other services, so the application would not close them.
                 (ClientGroup::Application | ClientGroup::Visitors, Some(_)) | (_, Some(Work::Requests)) => {
-                    remaining.with_requests += 1
+                    remaining.with_requests += 1;
                 }
                 (_, Some(Work::Streams)) => remaining.with_streams += 1,
                 (_, Some(Work::Calls) | None) => {}

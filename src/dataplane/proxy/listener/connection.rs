@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use tokio::{io::AsyncWriteExt, net::TcpStream};
 
 use super::{
@@ -35,7 +36,7 @@ use crate::{
     },
     message::{
         framing::{ConnState, Detected, GuardedIo, Work},
-        http1::{self, Served},
+        http1::{self, ServeError},
     },
     request::{
         handle,
@@ -63,14 +64,48 @@ const REQUESTS_PER_TURN: u64 = 8;
 /// Why a byte stream from a sidecar of an older release is rejected.
 const NO_BYTES: &str = "a byte stream from this caller needs `service.protocol: tcp`";
 
+/// A connection that carries HTTP. Its task has only this pointer, so that it is small while the connection is idle.
+pub(super) type HttpConnection = Box<(Rc<Downstream>, GuardedIo<Stream>)>;
+/// All that happens before the first request. Boxed for the same reason.
+pub(super) type Arriving = Pin<Box<dyn Future<Output = Option<HttpConnection>>>>;
+
 /// Serves one connection until it closes. It was accepted in `round` of [`outrigger_snapshot::Clients`].
-pub(crate) async fn serve(
+pub(super) async fn serve(arriving: Arriving, round: u32) {
+    let Some(mut connection) = arriving.await else { return };
+    let worker = Rc::clone(&connection.0.worker);
+    let metrics = worker.listener_metrics(connection.0.side);
+    loop {
+        let (downstream, io) = &mut *connection;
+        // A client must speak the version that it negotiated (RFC 7301 §3.2, RFC 9113 §3.4).
+        let protocol = match io.detect().await {
+            Ok(Detected::Http1) if !matches!(negotiated(io.get_ref()), Some(Alpn::Http2 | Alpn::Blocks)) => {
+                ConnectionProtocol::Http1
+            }
+            Ok(Detected::Http2) if negotiated(io.get_ref()) != Some(Alpn::Http1) => ConnectionProtocol::Http2,
+            Ok(Detected::Http1 | Detected::Http2 | Detected::Closed) | Err(_) => {
+                return metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Error);
+            }
+        };
+        metrics.record_connection(protocol, ListenerOutcome::Accepted);
+        let _open = GaugeGuard::new(metrics.open(protocol));
+        // What follows is boxed, so that an HTTP/1 connection does not include its size.
+        if protocol == ConnectionProtocol::Http2 {
+            return boxed(|| http2_server::serve(connection.0, connection.1)).await;
+        }
+        let ended = serve_http1(downstream, io).await;
+        let Some(inside) = boxed(|| after_http1(connection, ended, round)).await else { return };
+        connection = inside;
+    }
+}
+
+/// Identifies the client of a new connection. Returns the connection if it carries HTTP, and otherwise serves it until it closes.
+pub(super) async fn arrive(
     worker: Rc<Worker>,
     mut stream: TcpStream,
     peer: SocketAddr,
     side: Direction,
     round: u32,
-) {
+) -> Option<HttpConnection> {
     let limits = worker.limits.load();
     let metrics = worker.listener_metrics(side);
     let origin = match limits.requires_proxy_header(side) {
@@ -82,7 +117,8 @@ pub(crate) async fn serve(
     };
     let Some((origin, has_tls_before)) = origin else {
         metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
-        return metrics.record_rejection("proxy_protocol");
+        metrics.record_rejection("proxy_protocol");
+        return None;
     };
     let (socket_peer, peer) = (peer, origin.source);
     let mut is_opaque = is_opaque(side, &worker.snapshot.peek());
@@ -96,8 +132,7 @@ pub(crate) async fn serve(
             record_caller(&worker, side, socket_peer, None);
         }
         let forwarding = Box::pin(forward_bytes(&worker, &limits, (stream, side), action, &last_pods));
-        let Some(left) = forwarding.await else { return };
-        (stream, intercepted) = left;
+        (stream, intercepted) = forwarding.await?;
     }
     if side == Direction::Inbound && worker.authz.is_awaiting_rules(&worker.snapshot.peek().inbound.authz) {
         // Boxed, as above.
@@ -110,12 +145,13 @@ pub(crate) async fn serve(
     let Some(mut client) =
         worker.sweeper.while_arriving(&worker, ClientGroup::of(side, None), identified).await
     else {
-        return metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
+        metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
+        return None;
     };
     client.has_tls_before = has_tls_before;
     if client.only_probes {
         // Never forwarded as bytes.
-        return serve_http(worker, limits, side, peer, client, (intercepted, last_pods), round).await;
+        return Some(for_http(worker, limits, side, peer, client, (intercepted, last_pods), round));
     }
     record_caller(&worker, side, socket_peer, Some(&client));
     if is_redirected && client.caller.is_none() {
@@ -124,8 +160,7 @@ pub(crate) async fn serve(
     let detects_protocol = is_redirected || limits.detects_protocol(side);
     if let (Some(Alpn::Tunnel), Some(caller)) = (client.alpn, &client.caller) {
         // Boxed, as above.
-        let accepted = Box::pin(forwarded::accept(&worker, &limits, client.stream, peer, caller)).await;
-        let Some(accepted) = accepted else { return };
+        let accepted = Box::pin(forwarded::accept(&worker, &limits, client.stream, peer, caller)).await?;
         (client, intercepted) = (Identified { has_tls_before, ..accepted.0 }, accepted.1);
     } else if is_opaque
         || detects_protocol
@@ -137,20 +172,18 @@ pub(crate) async fn serve(
             (false, false) => Expected::Http,
         };
         // Boxed, so that the future of every HTTP connection does not include its size.
-        let left = boxed(|| serve_unless_http(&worker, &limits, client, (origin, called), expected)).await;
-        let Some(left) = left else { return };
-        client = left;
+        client = boxed(|| serve_unless_http(&worker, &limits, client, (origin, called), expected)).await?;
     }
-    serve_http(worker, limits, side, peer, client, (intercepted, last_pods), round).await;
+    Some(for_http(worker, limits, side, peer, client, (intercepted, last_pods), round))
 }
 
-/// Serves one connection of an `entry` point until it closes. It carries HTTP, and was not redirected.
-pub(crate) async fn serve_entry_point(
+/// Like [`arrive`] at an `entry` point. Its connections carry HTTP, and were not redirected.
+pub(super) async fn arrive_at_entry_point(
     worker: Rc<Worker>,
     entry: Arc<EntryPoint>,
     (mut stream, peer): (TcpStream, SocketAddr),
     round: u32,
-) {
+) -> Option<HttpConnection> {
     let (limits, side) = (worker.limits.load(), Direction::Outbound);
     let metrics = worker.listener_metrics(side);
     let arriving = async {
@@ -166,14 +199,13 @@ pub(crate) async fn serve_entry_point(
         };
         Some((peer, Identified { has_tls_before, ..Identified::anonymous(stream) }))
     };
-    // Boxed, so that an open connection does not include the size of a handshake.
     let group = ClientGroup::of(side, Some(&entry));
-    let Some((peer, mut client)) = Box::pin(worker.sweeper.while_arriving(&worker, group, arriving)).await
-    else {
-        return metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
+    let Some((peer, mut client)) = worker.sweeper.while_arriving(&worker, group, arriving).await else {
+        metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Refused);
+        return None;
     };
     client.entry = Some(entry);
-    serve_http(worker, limits, side, peer, client, (None, LastPods::default()), round).await;
+    Some(for_http(worker, limits, side, peer, client, (None, LastPods::default()), round))
 }
 
 /// What the application takes at the port of a connection.
@@ -311,32 +343,32 @@ async fn if_reachable(
     None
 }
 
-/// Serves the tunnel that `io` has become as if it were a redirected connection to `destination`, an address of `host`.
+/// Like [`arrive`] for the tunnel that `io` has become, as if it were a redirected connection to `destination`, an address of `host`.
 async fn serve_as_redirected(
-    outer: Rc<Downstream>,
+    outer: &Downstream,
     io: GuardedIo<Stream>,
     (host, destination): (String, SocketAddr),
     round: u32,
-) {
+) -> Option<HttpConnection> {
     let (worker, limits, peer, side) =
         (Rc::clone(&outer.worker), Arc::clone(&outer.limits), outer.peer, outer.side);
     // The guard does not give up its socket.
     let copy =
         io.get_ref().tcp().map(|socket| TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into()));
-    let Some(Ok(stream)) = copy else { return tracing::debug!(%peer, "no descriptor is left for a tunnel") };
+    let Some(Ok(stream)) = copy else {
+        tracing::debug!(%peer, "no descriptor is left for a tunnel");
+        return None;
+    };
     outer.state.ends_by_close.set(false);
-    drop((io, outer));
+    drop(io);
     let mut action = intercept::admit_to(&worker, &limits, &stream, peer, side, destination).await;
     if let InterceptAction::Raw(plan) = &mut action {
         plan.host = host;
     }
     let last_pods = LastPods::default();
-    let Some((stream, called)) = forward_bytes(&worker, &limits, (stream, side), action, &last_pods).await
-    else {
-        return;
-    };
+    let (stream, called) = forward_bytes(&worker, &limits, (stream, side), action, &last_pods).await?;
     let client = Identified::anonymous(Stream::Tcp(stream));
-    Box::pin(serve_http(worker, limits, side, peer, client, (called, last_pods), round)).await;
+    Some(for_http(worker, limits, side, peer, client, (called, last_pods), round))
 }
 
 /// Records who calls the application, so that a shutdown knows whom to wait for.
@@ -352,8 +384,8 @@ fn record_caller(worker: &Worker, side: Direction, peer: SocketAddr, client: Opt
     }
 }
 
-/// Serves an HTTP connection until it closes. An `async fn` would keep room for its arguments for as long.
-fn serve_http(
+/// Prepares a connection for its requests.
+fn for_http(
     worker: Rc<Worker>,
     limits: Arc<ListenersParams>,
     side: Direction,
@@ -361,7 +393,7 @@ fn serve_http(
     client: Identified,
     (intercepted, last_pods): (Option<Intercepted>, LastPods),
     round: u32,
-) -> impl Future<Output = ()> {
+) -> HttpConnection {
     let Identified { stream, entry, caller, only_probes, has_tls_before, carriage, received, .. } = client;
     // Without TCP_NODELAY the last small segment of a response waits for the client's delayed ACK.
     if let Some(Err(error)) = stream.tcp().map(|stream| stream.set_nodelay(true)) {
@@ -401,41 +433,12 @@ fn serve_http(
         decisions: CallerState::default(),
         state,
         limits,
-        intercepted,
+        intercepted: intercepted.map(Box::new),
         caller_address,
         resolved: ResolvedHosts::default(),
         last_pods,
     });
-    serve_any_version(Box::new((downstream, io)), round)
-}
-
-/// Serves the version of HTTP that the client speaks, and then does the same inside a tunnel that carries requests.
-async fn serve_any_version(mut connection: Box<(Rc<Downstream>, GuardedIo<Stream>)>, round: u32) {
-    let worker = Rc::clone(&connection.0.worker);
-    let metrics = worker.listener_metrics(connection.0.side);
-    loop {
-        let io = &mut connection.1;
-        // A client must speak the version that it negotiated (RFC 7301 §3.2, RFC 9113 §3.4).
-        let protocol = match io.detect().await {
-            Ok(Detected::Http1) if !matches!(negotiated(io.get_ref()), Some(Alpn::Http2 | Alpn::Blocks)) => {
-                ConnectionProtocol::Http1
-            }
-            Ok(Detected::Http2) if negotiated(io.get_ref()) != Some(Alpn::Http1) => ConnectionProtocol::Http2,
-            Ok(Detected::Http1 | Detected::Http2 | Detected::Closed) | Err(_) => {
-                return metrics.record_connection(ConnectionProtocol::Unknown, ListenerOutcome::Error);
-            }
-        };
-        metrics.record_connection(protocol, ListenerOutcome::Accepted);
-        let _open = GaugeGuard::new(metrics.open(protocol));
-        // The block frees the box.
-        let (downstream, io) = *{ connection };
-        if protocol == ConnectionProtocol::Http2 {
-            // Boxed, so that an HTTP/1 connection does not include its size.
-            return Box::pin(http2_server::serve(downstream, io)).await;
-        }
-        let Some(inside) = serve_http1(downstream, io, round).await else { return };
-        connection = inside;
-    }
+    Box::new((downstream, io))
 }
 
 /// Returns the state of a new connection, whose timeouts the sweeper applies.
@@ -493,17 +496,13 @@ fn in_turns<F: Future>(state: &ConnState, mut serving: Pin<&mut F>) -> impl Futu
     })
 }
 
-/// Serves HTTP/1. Returns the connection if it has become a tunnel that carries requests.
-async fn serve_http1(
-    downstream: Rc<Downstream>,
-    io: GuardedIo<Stream>,
-    round: u32,
-) -> Option<Box<(Rc<Downstream>, GuardedIo<Stream>)>> {
+/// Serves HTTP/1. Returns how it has ended, and the tunnel that a request has asked for.
+async fn serve_http1(downstream: &Rc<Downstream>, io: &mut GuardedIo<Stream>) -> EndedHttp1 {
     // Set by the request that turns the connection into a tunnel.
     let tunnel: Cell<Option<Box<TunnelPlan>>> = Cell::new(None);
     let state = &*downstream.state;
     let service = |request| {
-        let mut response = handle::serve_http1(&downstream, request, &tunnel);
+        let mut response = handle::serve_http1(downstream, request, &tunnel);
         poll_fn(move |cx| {
             let polled = Pin::new(&mut response).poll(cx);
             if let Poll::Ready(response) = &polled {
@@ -516,9 +515,17 @@ async fn serve_http1(
         let serving = pin!(http1::serve(io, (&*downstream.limits).into(), service));
         in_turns(state, pin!(tunnel::while_serving(state, &tunnel, serving))).await
     };
-    let plan = tunnel.take();
-    match (served, plan) {
-        (Ok(Served { mut io, received }), Some(plan)) => {
+    (served, tunnel.take())
+}
+
+type EndedHttp1 = (Result<Bytes, ServeError>, Option<Box<TunnelPlan>>);
+
+/// Closes the connection, or runs its tunnel. Returns it if it has become a tunnel that carries requests.
+async fn after_http1(connection: HttpConnection, ended: EndedHttp1, round: u32) -> Option<HttpConnection> {
+    // The block frees the box.
+    let (downstream, mut io) = *{ connection };
+    match ended {
+        (Ok(received), Some(plan)) => {
             let leftover = io.take_leftover();
             let early_data =
                 if leftover.is_empty() { received } else { [&received[..], &leftover].concat().into() };
@@ -526,8 +533,7 @@ async fn serve_http1(
             if let Some(destination) = plan.destination.filter(|_| is_plain) {
                 let host = plan.record.host_name().into_owned();
                 drop(plan);
-                Box::pin(serve_as_redirected(Rc::clone(&downstream), io, (host, destination), round)).await;
-                return None;
+                return Box::pin(serve_as_redirected(&downstream, io, (host, destination), round)).await;
             }
             if plan.upstream.is_none() {
                 let inside = inside_tunnel(&downstream, round);
@@ -536,10 +542,10 @@ async fn serve_http1(
                 return Some(Box::new((inside, io)));
             }
             io.start_tunnel();
-            // Boxed: every connection would otherwise reserve memory for a tunnel.
+            // Boxed: the end of every connection would otherwise need memory for a tunnel.
             Box::pin(tunnel::on_connection(&downstream, io, early_data, *plan)).await;
         }
-        (Ok(Served { mut io, .. }), None) => {
+        (Ok(_), None) => {
             // If that fails, the client is gone, or has not taken the end of its response.
             if io.shutdown().await.is_ok() {
                 downstream.state.ends_by_close.set(false);

@@ -20,13 +20,13 @@ use crate::{
     message::{
         date,
         error::BoxError,
-        framing::{GuardedIo, HeadLimits, Role, Work},
+        framing::{GuardedIo, HeadLimits, Role, Work, limit_unsent},
         hints::UsualHints,
         http2::{
             CONNECTION_WINDOW, ClientStream, Gathering, Inflow, Link, LinkIo, MESH_MAX_FRAME_SIZE, Monitor,
             REMEMBERED_RESETS, SEND_BUFFER, SMALL_FRAME_BUDGET, STREAM_WINDOW, StreamBody, TunnelStream,
             field_block::{self, BlockWriter},
-            head_limit, limit_unsent,
+            head_limit,
             pipe::Pipe,
             prepare_fields,
         },

@@ -150,7 +150,7 @@ impl TcpListeners {
                     match listener.handler {
                         Handler::Tcp(_) => tracing::info!(listener = %name, %address, "TCP listener opened"),
                         Handler::Entry(_) => {
-                            tracing::info!(listener = %name, %address, "HTTP listener opened")
+                            tracing::info!(listener = %name, %address, "HTTP listener opened");
                         }
                     }
                     sockets_by_worker.iter_mut().zip(new).for_each(|(sockets, socket)| sockets.push(socket));

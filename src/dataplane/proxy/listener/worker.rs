@@ -42,7 +42,7 @@ use crate::{
 };
 use outrigger_identity::{MeshTls, edge::EdgeTls};
 use outrigger_net::{HeldSyn, KeptSockets, SockDiag, TcpAcceptor, descriptors};
-use outrigger_rt::{DrainWatch, Phase, allocator, clock, random};
+use outrigger_rt::{DrainWatch, Phase, allocator, boxed, clock, random};
 use outrigger_snapshot::{
     Clients, SnapshotCell, StartupGate, listeners::ListenersParams, recent_requests::RecentRequests,
 };
@@ -570,16 +570,14 @@ impl AcceptLoop {
             return reject::refuse(&worker, stream, side, entry.as_deref());
         };
         let (round, guards) = (open.round, (guards, open, cohort));
-        match entry {
-            Some(entry) => tokio::task::spawn_local(async move {
-                let _guards = guards;
-                connection::serve_entry_point(worker, entry, (stream, peer), round).await;
-            }),
-            None => tokio::task::spawn_local(async move {
-                let _guards = guards;
-                connection::serve(worker, stream, peer, side, round).await;
-            }),
+        let arriving: connection::Arriving = match entry {
+            Some(entry) => boxed(|| connection::arrive_at_entry_point(worker, entry, (stream, peer), round)),
+            None => boxed(|| connection::arrive(worker, stream, peer, side, round)),
         };
+        tokio::task::spawn_local(async move {
+            let _guards = guards;
+            connection::serve(arriving, round).await;
+        });
     }
 
     /// The side of its requests, and its entry point if it is one; `None` for a TCP service.

@@ -347,11 +347,11 @@ fn parse_target(text: impl Into<Bytes>) -> Result<PathAndQuery, Refused> {
 }
 
 fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
-    let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
-    values.flat_map(|value| value.split(',')).any(|item| {
-        let item = item.split(';').next().unwrap_or_default();
-        item.trim().eq_ignore_ascii_case(token)
-    })
+    let is_token = |item: &str| item.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case(token);
+    let has_it = |value: &HeaderValue| {
+        value == token || value.to_str().is_ok_and(|list| list.split(',').any(is_token))
+    };
+    headers.get_all(name).iter().any(has_it)
 }
 
 /// Returns the protocol of a valid upgrade request. `h2c` is not forwarded: RFC 9113 §3.1 has removed this upgrade, and

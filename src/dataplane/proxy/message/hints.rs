@@ -119,23 +119,22 @@ pub(crate) fn set_caller(headers: &mut HeaderMap, xfcc: &HeaderValue, source: &H
 /// Adds the remaining time for the next hop and the application. Rounded down.
 pub(crate) fn set_deadline(headers: &mut HeaderMap, remaining: Duration, grpc: bool) {
     let millis = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
-    if grpc {
-        if let Ok(value) = HeaderValue::try_from(deadline::grpc_timeout(millis)) {
-            let _ = headers.try_insert(deadline::GRPC_TIMEOUT, value);
-        }
-        return;
-    }
-    // Most requests have the same timeout, so the latest value is cached.
+    // Most requests have the same timeout, so the latest value of each kind is cached.
     thread_local! {
-        static LATEST: RefCell<(u64, HeaderValue)> = const { RefCell::new((0, HeaderValue::from_static("0"))) };
+        static LATEST: RefCell<[Option<(u64, HeaderValue)>; 2]> = const { RefCell::new([None, None]) };
     }
     let value = LATEST.with_borrow_mut(|latest| {
-        if latest.0 != millis {
-            *latest = (millis, HeaderValue::from(millis));
+        let latest = &mut latest[usize::from(grpc)];
+        if latest.as_ref().is_none_or(|(cached, _)| *cached != millis) {
+            let value = if grpc { deadline::grpc_timeout(millis).try_into().ok()? } else { millis.into() };
+            *latest = Some((millis, value));
         }
-        latest.1.clone()
+        latest.as_ref().map(|(_, value)| value.clone())
     });
-    let _ = headers.try_insert(deadline::REQUEST_TIMEOUT_MS, value);
+    if let Some(value) = value {
+        let _ = headers
+            .try_insert(if grpc { deadline::GRPC_TIMEOUT } else { deadline::REQUEST_TIMEOUT_MS }, value);
+    }
 }
 
 /// Returns the remaining time that the caller announced.

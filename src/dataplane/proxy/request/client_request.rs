@@ -67,7 +67,7 @@ impl Downstream {
             only_probes: self.only_probes,
             carriage: self.carriage,
             limits: &self.limits,
-            intercepted: self.intercepted.as_ref(),
+            intercepted: self.intercepted.as_deref(),
             resolved: &self.resolved,
             last_pods: Some(&self.last_pods),
         }

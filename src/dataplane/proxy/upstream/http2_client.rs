@@ -16,12 +16,12 @@ use tokio::task::JoinHandle;
 
 use crate::message::{
     body::RequestBody,
-    framing::{HeadLimits, MAX_RESPONSE_FIELDS, MAX_RESPONSE_HEAD, Role},
+    framing::{HeadLimits, MAX_RESPONSE_FIELDS, MAX_RESPONSE_HEAD, Role, limit_unsent},
     http2::{
         BlockError, CONNECTION_WINDOW, Gathering, Inflow, Link, LinkIo, MESH_MAX_FRAME_SIZE, Monitor, Peer,
         REMEMBERED_RESETS, SEND_BUFFER, SMALL_FRAME_BUDGET, STREAM_WINDOW, StreamBody, TunnelStream,
         field_block::{self, Block, Malformed},
-        head_limit, limit_unsent,
+        head_limit,
         pipe::Pipe,
         prepare_fields,
     },

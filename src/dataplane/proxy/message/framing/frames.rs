@@ -290,6 +290,17 @@ impl Cursor {
         let skipped = bytes.len().min(self.skip as usize);
         *bytes = &bytes[skipped..];
         self.skip -= u32::try_from(skipped).unwrap_or(self.skip);
+        // Most frames begin in one piece, and have all bytes for `peek`.
+        if self.filled == 0
+            && let Some((start, rest)) = bytes.split_first_chunk()
+        {
+            self.buffer = *start;
+            if self.length() as usize >= PEEK_LEN {
+                *bytes = rest;
+                return Some(self.take());
+            }
+            self.buffer = [0; HEADER_LEN + PEEK_LEN];
+        }
         loop {
             let needed = if self.filled < HEADER_LEN {
                 HEADER_LEN

@@ -24,6 +24,7 @@ use super::{
     scan::{RequestScanner, Rest, Scan},
     state::{ConnState, Phase, ReadState, UpgradeDecision},
     target::rewrite,
+    unsent::{MAX_UNSENT, limit_unsent},
 };
 use outrigger_net::{AfterEnd, Stream};
 use outrigger_rt::clock;
@@ -71,6 +72,8 @@ pub struct GuardedIo<S> {
     has_ended: bool,
     /// Whether the next write begins a response after which the connection stays HTTP.
     may_queue: bool,
+    /// Bytes that may be written before the kernel's queue is limited. Most connections never need that system call.
+    until_limit: u32,
     /// Returns the socket below `io`, if there is one.
     socket: fn(&S) -> Option<&Stream>,
 }
@@ -109,6 +112,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
             has_discarded: false,
             has_ended: false,
             may_queue: false,
+            until_limit: MAX_UNSENT,
             socket: |_| None,
         }
     }
@@ -488,6 +492,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GuardedIo<S> {
         Poll::Pending
     }
 
+    fn count_written(&mut self, count: usize) {
+        let left = self.until_limit.saturating_sub(u32::try_from(count).unwrap_or(u32::MAX));
+        if std::mem::replace(&mut self.until_limit, left) > 0 && left == 0 {
+            (self.socket)(&self.io).inspect(|socket| limit_unsent(socket));
+        }
+    }
+
     /// Records the result of a write.
     fn track_write<T>(&self, cx: &Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if written.is_ready() {
@@ -539,6 +550,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedIo<S> {
             (None, [bytes]) => Pin::new(&mut guard.io).poll_write(cx, bytes),
             (None, _) => Pin::new(&mut guard.io).poll_write_vectored(cx, slices),
         };
+        if let Poll::Ready(Ok(count)) = written {
+            guard.count_written(count);
+        }
         let written = guard.check_written_frames(cx, slices, written);
         guard.track_write(cx, written)
     }

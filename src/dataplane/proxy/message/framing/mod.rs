@@ -24,6 +24,7 @@ mod response;
 mod scan;
 mod state;
 mod target;
+mod unsent;
 
 pub(crate) use chunked::FORBIDDEN_TRAILERS;
 pub use chunked::{ChunkScanner, MAX_EXTENSION_BYTES, MAX_TRAILER_BYTES, MAX_TRAILERS, Progress};
@@ -45,3 +46,4 @@ pub use scan::{RequestScanner, Rest, Scan};
 pub(crate) use state::Work;
 pub use state::{ActiveRequest, CoarseClock, ConnState, Expired, Phase, TimeLimits};
 pub(crate) use target::{Escaping, check_path_and_query, decimal, escape, valid_authority};
+pub(crate) use unsent::limit_unsent;

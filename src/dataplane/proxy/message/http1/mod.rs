@@ -12,9 +12,9 @@ pub mod transcript;
 mod wakers;
 
 pub(crate) use client::{Client, OwnField};
-pub(crate) use error::ClientError;
+pub(crate) use error::{ClientError, ServeError};
 pub(crate) use incoming::IncomingBody;
-pub(crate) use server::{Served, serve};
+pub(crate) use server::serve;
 pub(crate) use settings::Settings;
 
 #[cfg(test)]

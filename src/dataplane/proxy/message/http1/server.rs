@@ -32,25 +32,18 @@ use outrigger_snapshot::listeners::message::HeaderCase;
 /// Limit of hyper's read buffer. Above the largest head that a guard can pass; the guard limits each read.
 const MAX_BUFFER: usize = 2 * 1024 * 1024;
 
-/// A client's connection after its last response.
-pub(crate) struct Served<S> {
-    pub(crate) io: S,
-    /// Data that was received after the last request.
-    pub(crate) received: Bytes,
-}
-
 /// Calls `service` for each request until the connection must close, or a response turns it into a tunnel (101, or 2xx
 /// to CONNECT). If the client disconnects, the call is dropped. Everything runs in the task that polls this; only a
 /// request body may be read by another one. A connection that is idle for a while is taken from hyper until its next
-/// request, because hyper keeps its buffers.
+/// request, because hyper keeps its buffers. Returns the data that hyper has received after the last request.
 ///
 /// # Errors
 /// If the connection must be closed immediately.
 pub(crate) async fn serve<S, F, B>(
-    mut io: GuardedIo<S>,
+    io: &mut GuardedIo<S>,
     settings: Settings,
     service: impl Fn(Request<IncomingBody>) -> F + Unpin,
-) -> Result<Served<GuardedIo<S>>, ServeError>
+) -> Result<Bytes, ServeError>
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
     F: Future<Output = Response<B>> + Unpin,
@@ -65,7 +58,7 @@ where
     });
     loop {
         let service = service_fn(|request| shared.call(request, &service));
-        let mut connection = Box::new(builder(settings).serve_connection(TokioIo::new(io), service));
+        let mut connection = Box::new(builder(settings).serve_connection(TokioIo::new(&mut *io), service));
         let has_ended = poll_fn(|cx| {
             let polled = connection.poll_without_shutdown(cx);
             shared.task.register(cx);
@@ -86,19 +79,15 @@ where
                 ServeError::Aborted(error.into())
             }
         })?;
-        let received;
-        (io, received) = {
-            // The braces free the box now. It would otherwise stay until the next request.
-            let parts = { connection }.into_parts();
-            (parts.io.into_inner(), parts.read_buf)
-        };
+        // The braces free the box now. It would otherwise stay until the next request.
+        let received = { connection }.into_parts().read_buf;
         if has_ended {
-            return Ok(Served { io, received });
+            return Ok(received);
         }
         io.unread(&received);
         drop(received);
         if !poll_fn(|cx| io.poll_readable(cx)).await? {
-            return Ok(Served { io, received: Bytes::new() });
+            return Ok(Bytes::new());
         }
     }
 }

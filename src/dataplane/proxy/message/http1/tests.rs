@@ -36,8 +36,8 @@ async fn forward(client: DuplexStream, endpoint: DuplexStream) -> bool {
             response.map(|_| Empty::<Bytes>::new())
         })
     };
-    let mut serving = pin!(serve(io, SETTINGS, service));
-    let serving = poll_fn(|cx| {
+    let mut serving = Box::pin(serve(&mut io, SETTINGS, service));
+    let served = poll_fn(|cx| {
         let polled = serving.as_mut().poll(cx);
         if polled.is_pending() && state.is_responding() {
             let write = |cx: &mut Context<'_>, bytes: &[u8]| {
@@ -51,7 +51,8 @@ async fn forward(client: DuplexStream, endpoint: DuplexStream) -> bool {
         }
         polled
     });
-    let Ok(Served { mut io, received }) = serving.await else { return false };
+    let Ok(received) = served.await else { return false };
+    drop(serving);
     assert!(received.is_empty());
     io.start_tunnel();
     let mut write = |cx: &mut Context<'_>, bytes: &[u8]| match pin!(io.write(bytes)).poll(cx) {

@@ -55,7 +55,7 @@ pub fn requests(_: Http1Codec, input: &[u8], piece: usize) -> Vec<Message> {
     run(input, async {
         if io.detect().await.is_ok_and(|detected| detected == Detected::Http1) {
             // A connection that fails is a valid result.
-            let _ = serve(io, SETTINGS, service).await;
+            let _ = serve(&mut io, SETTINGS, service).await;
         }
     });
     messages.take()

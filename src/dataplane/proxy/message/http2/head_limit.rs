@@ -15,6 +15,7 @@ const STATUS_SIZE: usize = ":status200".len() + FIELD_OVERHEAD;
 const MAX_CODE_BITS: usize = 28;
 /// Length of one setting, and the identifiers of those that matter here (RFC 9113 §6.5).
 const SETTING_LEN: usize = 6;
+const INITIAL_WINDOW_SIZE: u16 = 4;
 const MAX_FRAME_SIZE: u16 = 5;
 const MAX_HEADER_LIST_SIZE: u16 = 6;
 const DEFAULT_FRAME_SIZE: u32 = 16 * 1024;
@@ -50,6 +51,8 @@ pub(crate) struct PeerLimit {
     /// `None` if it has announced no limit.
     list_size: Option<u32>,
     frame_size: Option<u32>,
+    /// How much of a body may follow at once; `None` for the default.
+    pub(super) stream_window: Option<u32>,
 }
 
 impl PeerLimit {
@@ -102,6 +105,7 @@ impl SettingsReader {
             self.filled = (self.filled + 1) % SETTING_LEN;
             let [high, low, value @ ..] = self.setting;
             match (self.filled, u16::from_be_bytes([high, low])) {
+                (0, INITIAL_WINDOW_SIZE) => limit.stream_window = Some(u32::from_be_bytes(value)),
                 (0, MAX_FRAME_SIZE) => limit.frame_size = Some(u32::from_be_bytes(value)),
                 (0, MAX_HEADER_LIST_SIZE) => limit.list_size = Some(u32::from_be_bytes(value)),
                 _ => {}
@@ -139,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_head_within_the_limit_is_not_admitted_if_its_encoding_needs_too_many_frames() {
-        let limit = PeerLimit { list_size: Some(64 * 1024), frame_size: None };
+        let limit = PeerLimit { list_size: Some(64 * 1024), frame_size: None, stream_window: None };
         assert!(admits(limit, &vec![b'a'; 60_000]) && admits(limit, &vec![0xff; 30_000]));
         assert!(!admits(limit, &vec![0xff; 60_000]));
     }

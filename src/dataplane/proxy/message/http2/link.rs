@@ -13,7 +13,12 @@ use h2::RecvStream;
 use http::HeaderMap;
 use slab::Slab;
 
-use super::{backlog::Backlog, head_limit::PeerLimit, window};
+use super::{
+    backlog::Backlog,
+    head_limit::PeerLimit,
+    peer_window::{self, PeerWindow},
+    window,
+};
 use crate::message::waker::WakerSlot;
 use outrigger_rt::clock;
 use outrigger_types::Mono;
@@ -42,6 +47,8 @@ pub(crate) struct Link {
     blocked: RefCell<Slab<Option<Mono>>>,
     /// Whether the peer's connection window is so large that stalled streams do not use it up.
     pub(super) is_peer_isolating: Cell<bool>,
+    /// Only counted for an endpoint that is not isolating.
+    pub(super) peer_window: PeerWindow,
     /// What the peer has announced so far about the heads that it accepts.
     pub(crate) head_limit: Cell<PeerLimit>,
     /// Whether both sides have agreed on [blocks](super::field_block).
@@ -123,6 +130,13 @@ impl Link {
         let blocked = self.blocked.borrow();
         let is_stalled = |since: &Option<Mono>| since.is_some_and(|since| now.since(since) >= STALLED_AFTER);
         blocked.len() >= 2 || blocked.iter().any(|(_, since)| is_stalled(since))
+    }
+
+    /// Whether the windows of an endpoint have room for a new stream with a body of `length` bytes. If so, that must be sent.
+    pub(super) fn takes_at_once(&self, length: usize) -> bool {
+        let stream_window = self.head_limit.get().stream_window.unwrap_or(peer_window::DEFAULT);
+        let fits = |length| length <= stream_window && self.peer_window.try_promise(length);
+        self.is_peer_isolating.get() || u32::try_from(length).is_ok_and(fits)
     }
 
     /// Returns the window of each stream.

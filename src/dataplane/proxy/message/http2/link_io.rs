@@ -10,7 +10,7 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::{backlog::LARGE_FRAME, head_limit::SettingsReader, link::Link};
+use super::{backlog::LARGE_FRAME, head_limit::SettingsReader, link::Link, peer_window};
 use crate::message::framing::{
     Cursor, DATA, FLAG_END_STREAM, HEADER_LEN, HEADERS, Role, SETTINGS, WINDOW_UPDATE,
 };
@@ -29,7 +29,10 @@ pub(crate) struct LinkIo<S> {
     link: Rc<Link>,
     settings: SettingsReader,
     cursor: Cursor,
+    /// For what a client writes.
+    written: Cursor,
     role: Role,
+    has_settings: bool,
 }
 
 impl<S> LinkIo<S> {
@@ -40,13 +43,26 @@ impl<S> LinkIo<S> {
             link: Rc::clone(link),
             settings: SettingsReader::default(),
             cursor: Cursor::receiving(role),
+            written: Cursor::receiving(Role::Server),
             role,
+            has_settings: false,
         }
     }
 
-    fn record<T>(&self, written: Poll<T>) -> Poll<T> {
-        self.link.has_moved.set(self.link.has_moved.get() || written.is_ready());
-        written
+    /// Records that h2 has written the first `count` bytes of `slices`.
+    fn record(&mut self, slices: &[IoSlice<'_>], mut count: usize) {
+        if self.role == Role::Server || self.link.is_peer_isolating.get() {
+            return;
+        }
+        for slice in slices {
+            let mut bytes = &slice[..slice.len().min(count)];
+            count -= bytes.len();
+            while let Some(frame) = self.written.next(&mut bytes) {
+                if frame.kind == DATA {
+                    self.link.peer_window.on_written(frame.length);
+                }
+            }
+        }
     }
 
     fn read_settings(&mut self, bytes: &[u8]) {
@@ -79,10 +95,19 @@ impl<S> LinkIo<S> {
                 HEADERS if self.role == Role::Server => {
                     self.link.allowance.set(self.link.allowance.get().saturating_sub(HEAD_COST));
                 }
-                WINDOW_UPDATE if frame.stream == 0 && u32::from_be_bytes(frame.peek) >= ISOLATING_WINDOW => {
-                    self.link.is_peer_isolating.set(true);
+                WINDOW_UPDATE if frame.stream == 0 => {
+                    // The first bit is reserved.
+                    let granted = u32::from_be_bytes(frame.peek) & (u32::MAX >> 1);
+                    self.link.peer_window.grant(granted);
+                    if granted >= ISOLATING_WINDOW {
+                        self.link.is_peer_isolating.set(true);
+                    }
                 }
                 SETTINGS => {
+                    // Until the first, the windows of the streams are not known.
+                    if !std::mem::replace(&mut self.has_settings, true) {
+                        self.link.peer_window.grant(peer_window::DEFAULT);
+                    }
                     self.settings = SettingsReader::new(frame.length);
                     self.read_settings(&frame.peek);
                     self.read_settings(&received[at..]);
@@ -110,9 +135,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for LinkIo<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for LinkIo<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let this = self.get_mut();
-        let written = Pin::new(&mut this.io).poll_write(cx, bytes);
-        this.record(written)
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
@@ -121,8 +144,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LinkIo<S> {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let written = Pin::new(&mut this.io).poll_write_vectored(cx, slices);
-        this.record(written)
+        let written = ready!(Pin::new(&mut this.io).poll_write_vectored(cx, slices));
+        this.link.has_moved.set(true);
+        Poll::Ready(written.inspect(|count| this.record(slices, *count)))
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -8,6 +8,7 @@ pub(crate) mod head_limit;
 mod link;
 mod link_io;
 mod monitor;
+mod peer_window;
 pub(crate) mod pipe;
 mod stream_body;
 mod tunnel_stream;
@@ -18,7 +19,7 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderName};
 
 use super::headers::remove_all;
-use outrigger_net::{BULK_IO_SIZE, Stream};
+use outrigger_net::BULK_IO_SIZE;
 
 pub(crate) use gather::Gathering;
 pub(crate) use link::{Inflow, Link, Peer};
@@ -40,19 +41,8 @@ pub(crate) const SMALL_FRAME_BUDGET: usize = usize::MAX;
 pub(crate) const REMEMBERED_RESETS: (usize, Duration) = (8192, Duration::from_secs(10));
 /// Maximum number of buffered bytes per stream towards a peer that does not read.
 pub(crate) const SEND_BUFFER: usize = 64 * 1024;
-/// Maximum number of bytes that wait in the kernel and were not sent yet. The frames of all streams queue behind them.
-const MAX_UNSENT: u32 = 128 * 1024;
-
 /// Maximum size of a frame from another sidecar. Each large frame costs a write, and the usual limit is 16 KiB.
 pub(crate) const MESH_MAX_FRAME_SIZE: u32 = BULK_IO_SIZE as u32;
-
-/// Keeps the kernel's queue short, so that a small response does not wait behind megabytes of a download.
-pub(crate) fn limit_unsent(stream: &Stream) {
-    if let Some(tcp) = stream.tcp() {
-        // Without it, the connection works as well.
-        let _ = socket2::SockRef::from(tcp).set_tcp_notsent_lowat(MAX_UNSENT);
-    }
-}
 
 /// Prepares fields for HTTP/2. Removes those that belong to an HTTP/1 connection (RFC 9113 §8.2.2). Keeps those that
 /// differ in each request out of HPACK's table, where they would displace the useful entries; except in the first

@@ -104,6 +104,7 @@ impl Monitor {
 
     /// Must be called after each poll of the connection, in which the peer may have acknowledged a smaller window.
     pub(crate) fn after_poll(&self) {
+        self.link.peer_window.after_poll();
         // Not after each poll: h2 wakes the driver for windows of ended streams, which it never renews.
         if self.link.has_moved.take() && self.has_shrunk {
             self.link.renew_windows();

@@ -33,7 +33,7 @@ pub(crate) struct Pipe<B> {
     /// What the body returned after that piece, if it was no data.
     ahead: Option<Option<Result<Frame<Bytes>, BoxError>>>,
     has_ended: bool,
-    /// Whether the stream is new, has had no piece yet, and its peer has room for one.
+    /// Whether the stream is new, and has had no piece yet.
     is_new: bool,
     outflow: Outflow,
 }
@@ -49,10 +49,10 @@ impl<B> Pipe<B> {
     }
 
     /// For the body of a request. h2 gives a stream no capacity before it has written its head, so a small body would need a
-    /// task, and leave in a later packet. A peer whose window may be closed does not get it early, because no task would then
+    /// task, and leave in a later packet. A peer whose window is closed does not get it early, because no task would then
     /// reset the stream.
     pub(crate) fn on_new_stream(mut self) -> Self {
-        self.is_new = self.outflow.link().is_peer_isolating.get();
+        self.is_new = true;
         self
     }
 }
@@ -105,7 +105,12 @@ impl<B: Body<Data = Bytes, Error = BoxError> + Unpin> Pipe<B> {
         match frame.into_data() {
             // Peers limit the number of empty frames.
             Ok(data) if data.is_empty() && !self.body.is_end_stream() => {}
-            Ok(data) if self.is_new && data.len() <= SMALL_BODY && self.body.is_end_stream() => {
+            Ok(data)
+                if self.is_new
+                    && data.len() <= SMALL_BODY
+                    && self.body.is_end_stream()
+                    && self.outflow.link().takes_at_once(data.len()) =>
+            {
                 self.has_ended = true;
                 self.stream.send_data(data, true)?;
             }

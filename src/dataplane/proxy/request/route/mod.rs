@@ -152,7 +152,7 @@ fn look_up(snapshot: &MeshSnapshot, request: &ClientRequest) -> Option<Arc<Route
 fn sample_request(snapshot: &MeshSnapshot, request: &ClientRequest) {
     let Downstream { worker, intercepted, side, .. } = &*request.record.downstream;
     // Other requests go to their original destination, whatever the routes are.
-    let is_routed = *side == Direction::Outbound && intercepted.as_ref().is_none_or(Intercepted::is_routed);
+    let is_routed = *side == Direction::Outbound && intercepted.as_deref().is_none_or(Intercepted::is_routed);
     // The samples are replayed with the routes of the outbound listener.
     if is_routed
         && !request.record.downstream.has_own_routes()

@@ -10,11 +10,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use super::*;
 use crate::message::framing::{CoarseClock, HeadLimits};
 
-/// Serves `io` behind the guard.
+/// Serves `io` behind the guard. Returns what follows the last request.
 async fn guarded<F: Future<Output = Response<TestBody>>>(
     io: DuplexStream,
     service: impl Fn(Request<IncomingBody>) -> F,
-) -> Result<Served<GuardedIo<DuplexStream>>, ServeError> {
+) -> Result<Vec<u8>, ServeError> {
     let state = ConnState::new(CoarseClock::default());
     let mut io =
         GuardedIo::new(io, Rc::clone(&state), Rc::new(HeadLimits { max_bytes: 8192, max_headers: 100 }));
@@ -27,7 +27,8 @@ async fn guarded<F: Future<Output = Response<TestBody>>>(
             response.await
         })
     };
-    serve(io, settings, service).await
+    let received = serve(&mut io, settings, service).await?;
+    Ok([&received[..], &io.take_leftover()].concat())
 }
 
 type Failing = io::Result<Frame<Bytes>>;
@@ -190,6 +191,5 @@ async fn a_tunnel_gets_what_was_received_after_its_request() {
         assert_eq!(request.method(), Method::CONNECT);
         Response::new(whole(""))
     };
-    let Ok(mut served) = guarded(io, service).await else { panic!("CONNECT must open a tunnel") };
-    assert_eq!([&served.received[..], &served.io.take_leftover()].concat(), b"early");
+    assert_eq!(guarded(io, service).await.expect("CONNECT must open a tunnel"), b"early");
 }

@@ -201,7 +201,7 @@ pub(super) fn serve(script: Script) -> Served {
             Box::pin(async { response.await.unwrap() })
         };
         // A connection that fails is a valid result.
-        let _ = http1::serve(guarded, settings, service).await;
+        let _ = http1::serve(&mut guarded, settings, service).await;
     };
     let finished = run_until_stalled(connection);
     Served { events: events.take(), written: written.take(), finished, state }
