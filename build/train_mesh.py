@@ -9,18 +9,20 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 
 from train_clients import Clients, tls_client
 from train_processes import HOST, PATIENCE, Config, Failure, Sidecar, Site, address, get
-from train_proxy import common
+from train_proxy import common, dripping
 
 VOTERS = ("web-1", "web-2", "api-1")
+# So that the balancer has six instances to choose from.
+FURTHER_INSTANCES = ("web-3", "web-4", "web-5", "web-6")
 STORE_USERS = 8
 
 
-def start(site: Site, has_store: bool = True) -> list[Sidecar]:
-    """Returns the voters, followed by a client of the store, which is only ready once the store works; or the same members
-    without a store."""
+def start(site: Site, has_store: bool = True, further: tuple[str, ...] = ()) -> list[Sidecar]:
+    """Returns the voters, the `further` members and a caller. Those are clients of the store, and only ready once that works. Or
+    returns the same members without a store."""
     app, seed, key = site.app(), site.port(), site.file("gossip.key", secrets.token_hex(32).encode())
     members: list[Sidecar] = []
-    for node in (*VOTERS, "shop-1"):
+    for node in (*VOTERS, *further, "shop-1"):
         mesh = {"node": node, "bind": address(site.port() if members else seed), "join": [address(seed)] if members else [],
                 "gossip_key": f"${{file:{key}}}", "data_dir": f"{site.directory}/{node}-mesh", "route_by_name": True}
         store = {"mode": "client", "bind": address(site.port())}
@@ -81,7 +83,7 @@ def use_store(port: int, prefix: str, requests: int) -> None:
 
 
 def busy_mesh(site: Site, clients: Clients) -> None:
-    members = start(site)
+    members = start(site, further=FURTHER_INSTANCES)
     shop = members[-1]
     site.wait_until("the store has all voters",
                     lambda: len(json.loads(get(members[0].admin, "/v1/raft") or "{}").get("voters", [])) == len(VOTERS))
@@ -90,6 +92,7 @@ def busy_mesh(site: Site, clients: Clients) -> None:
     site.wait_until("all members accept callers", lambda: all(get(member.inbound, "/", tls=tls) for member in members))
     site.wait_until("shop-1 reaches web", lambda: get(shop.outbound, "/", {"Host": "web"}))
     common(clients, shop.outbound, 28_000)
+    dripping(clients, shop.outbound)
     # Together, the users write enough for a snapshot of the log.
     pool = ThreadPoolExecutor(STORE_USERS)
     users = [pool.submit(use_store, members[at % len(members)].admin, f"train/{at}", clients.scaled(1400))

@@ -36,6 +36,12 @@ def bodies(clients: Clients, port: int) -> None:
     clients.chunked_uploads(port, 700)
 
 
+def dripping(clients: Clients, port: int) -> None:
+    """Responses that arrive piece by piece: gRPC messages, and the tokens of a language model."""
+    clients.http(port, 640, "/shop.Feed/40", connections=2, streams=16, headers=GRPC, upload=300, size=40 * 69)
+    clients.http(port, 200, "/tokens/60", connections=50, headers=SERVICE, upload=900, size=None)
+
+
 def byte_streams(clients: Clients, port: int) -> None:
     clients.http(port, 3000, connections=64)
     clients.http(port, 1500, f"/bytes/{64 * KIB}", size=64 * KIB)
@@ -72,6 +78,7 @@ def one_hop(site: Site, clients: Clients) -> None:
     port = sidecar.outbound
     common(clients, port, 45_000)
     bodies(clients, port)
+    dripping(clients, port)
     clients.http(sidecar.inbound, 2000)
     clients.http(port, 8000, host="h2", connections=4, streams=16)
     clients.http(port, 2000, host="h2")
@@ -91,6 +98,7 @@ def two_hops(site: Site, clients: Clients) -> None:
     port = Sidecar(site, "shop", app, is_mtls=True, listeners=tcp_listener(tcp), **sections).ready().outbound
     common(clients, port, 28_000)
     bodies(clients, port)
+    dripping(clients, port)
     clients.grpc(port, 2000)
     clients.connections(port, 1500)
     clients.connections(web.inbound, 1000, tls_client(site.certificate("job", "job")))

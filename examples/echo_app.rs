@@ -9,6 +9,8 @@
 //! | `/echo` | the request body as received, including trailers |
 //! | `/api/…` | reads the body; responds like a JSON API, with 2 KiB and ten fields |
 //! | `/shop.Orders/…` | reads the body; responds like a unary gRPC method, with 512 bytes, metadata and trailers |
+//! | `/shop.Feed/N` | reads the body; responds like a streaming gRPC method, with N messages of 64 bytes, 1 ms apart |
+//! | `/tokens/N` | reads the body; responds like a language model, with N server-sent events, 5 ms apart |
 //! | `/headers` | the request head as text |
 //! | `/trailers` | a line of text and the trailer `x-trailer: last` |
 //! | `/status/N` | status N |
@@ -24,7 +26,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -36,6 +38,7 @@ use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{Interval, MissedTickBehavior};
 use xxhash_rust::xxh64::Xxh64;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -57,6 +60,13 @@ const GRPC_MESSAGE: [u8; 517] = {
     message[3] = 2;
     message
 };
+const SMALL_GRPC_MESSAGE: [u8; 69] = {
+    let mut message = [0; 69];
+    message[4] = 64;
+    message
+};
+const TOKEN_EVENT: &str =
+    "data: {\"id\":\"c-7f3a\",\"choices\":[{\"index\":0,\"delta\":{\"content\":\" word\"}}]}\n\n";
 const CHUNK: usize = 64 * 1024;
 /// HTTP/2 stream window: large enough that one stream is never the bottleneck on loopback.
 const WINDOW: u32 = 1024 * 1024;
@@ -202,6 +212,8 @@ impl App {
             ("sink", _) => sink(request.into_body()).await,
             ("api", _) => self.typical(request.into_body(), false).await,
             ("shop.Orders", _) => self.typical(request.into_body(), true).await,
+            ("shop.Feed", Some(count)) => drip(request.into_body(), count, true).await,
+            ("tokens", Some(count)) => drip(request.into_body(), count, false).await,
             ("echo", _) => echo(request),
             ("headers", _) => text(head_as_text(&request)),
             ("trailers", _) => with_trailers(),
@@ -306,6 +318,21 @@ async fn sink(mut body: Incoming) -> Response<Reply> {
     text(format!("bytes={length} xxh64={:016x}\n", hash.digest()))
 }
 
+async fn drip(mut body: Incoming, left: u64, is_grpc: bool) -> Response<Reply> {
+    while let Some(Ok(_)) = body.frame().await {}
+    let (kind, piece, millis) = match is_grpc {
+        true => ("application/grpc", &SMALL_GRPC_MESSAGE[..], 1),
+        false => ("text/event-stream", TOKEN_EVENT.as_bytes(), 5),
+    };
+    let mut ticks = tokio::time::interval(Duration::from_millis(millis));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let status = (HeaderName::from_static("grpc-status"), HeaderValue::from_static("0"));
+    let trailers = is_grpc.then(|| HeaderMap::from_iter([status]));
+    let mut response = Response::new(Reply::Drip(Box::new(Drip { piece, left, ticks, trailers })));
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+    response
+}
+
 fn echo(request: Request<Incoming>) -> Response<Reply> {
     let (head, body) = request.into_parts();
     let mut response = Response::new(Reply::Echo(body));
@@ -355,7 +382,27 @@ enum Reply {
     Whole(Option<Bytes>),
     Trailed(Option<Bytes>, Option<HeaderMap>),
     Stream(Stream),
+    Drip(Box<Drip>),
     Echo(Incoming),
+}
+
+/// The same piece at each tick.
+struct Drip {
+    piece: &'static [u8],
+    left: u64,
+    ticks: Interval,
+    trailers: Option<HeaderMap>,
+}
+
+impl Drip {
+    fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
+        if self.left == 0 {
+            return Poll::Ready(self.trailers.take().map(Frame::trailers));
+        }
+        ready!(self.ticks.poll_tick(context));
+        self.left -= 1;
+        Poll::Ready(Some(Frame::data(Bytes::from_static(self.piece))))
+    }
 }
 
 /// Part of the pattern that moves with each chunk, so that lost, repeated or swapped chunks change the hash.
@@ -424,6 +471,7 @@ impl Body for Reply {
                 Poll::Ready(data.or_else(|| trailers.take().map(Frame::trailers)).map(Ok))
             }
             Self::Stream(stream) => stream.poll_chunk(context),
+            Self::Drip(drip) => drip.poll_piece(context).map(|frame| frame.map(Ok)),
             Self::Echo(body) => Pin::new(body).poll_frame(context).map_err(Into::into),
         }
     }
@@ -433,6 +481,7 @@ impl Body for Reply {
             Self::Whole(data) => data.is_none(),
             Self::Trailed(data, trailers) => data.is_none() && trailers.is_none(),
             Self::Stream(stream) => stream.left == 0 && matches!(stream.ending, Ending::Clean),
+            Self::Drip(drip) => drip.left == 0 && drip.trailers.is_none(),
             Self::Echo(body) => body.is_end_stream(),
         }
     }
@@ -440,7 +489,7 @@ impl Body for Reply {
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Whole(data) => SizeHint::with_exact(data.as_ref().map_or(0, |data| data.len() as u64)),
-            Self::Trailed(..) | Self::Stream(_) => SizeHint::default(),
+            Self::Trailed(..) | Self::Stream(_) | Self::Drip(_) => SizeHint::default(),
             Self::Echo(body) => body.size_hint(),
         }
     }

@@ -24,11 +24,14 @@ import load
 import proxies
 from processes import Failure, Process, wait_until
 from run import ROOT, application, comma_list
+from scenarios import SCENARIOS
+from shapes import GET
 
 PROXY_CORE, LOAD_CORE = 0, 1
-# Arguments of h2load. `spans` is `h1` with a tenth of the traces exported.
-# `caller` and `callee` are the two sidecars of `mesh`.
-LOADS = {name: ["--h1", "-c64"] for name in ("caller", "callee", "h1", "spans")} | {"h2": ["-c16", "-m16"]}
+# Each has a scenario of run.py, and says which of its proxies is measured. `spans` exports a tenth of the traces.
+LOADS = {name: (name, "") for name in ("post", "h1", "h2", "h2-h1")} | {"spans": ("h1", "")} | {
+    f"{name.removeprefix('mesh')}-{side}".lstrip("-"): (name, side)
+    for name in ("mesh", "mesh-post", "mesh-grpc") for side in ("caller", "callee")}
 COUNTED_REQUESTS = 12_800
 TIMED_REQUESTS = 256_000
 # The first pattern that is found in the name of a function decides. Inlined code counts for its caller.
@@ -82,37 +85,40 @@ def collector() -> Iterator[str]:
 class Bench:
     """Starts a sidecar for each measurement of one scenario."""
 
-    def __init__(self, binary: str, app: str, collector: str, scenario: str, directory: Path) -> None:
-        self.binary, self.app, self.collector, self.scenario, self.directory = binary, app, collector, scenario, directory
+    def __init__(self, proxy: proxies.Proxy, app: str, collector: str, scenario: str, directory: Path) -> None:
+        self.proxy, self.app, self.collector, self.scenario, self.directory = proxy, app, collector, scenario, directory
+        self.load, self.side = SCENARIOS[LOADS[scenario][0]], LOADS[scenario][1]
         self.listen = ""
 
     @contextlib.contextmanager
     def sidecar(self, *wrapper: str) -> Iterator[Process]:
-        is_http2 = self.scenario == "h2"
-        proxy, others = proxies.Outrigger(self.binary), []
-        if self.scenario in ("caller", "callee"):
-            self.directory.mkdir(exist_ok=True)
+        proxy, others = self.proxy, []
+        self.directory.mkdir(exist_ok=True)
+        if self.side:
             keys = certificates.make(Path(tempfile.mkdtemp(dir=self.directory)) / "keys")
-            callee, inner = proxy.start_inbound(self.app, keys, PROXY_CORE, self.directory / "callee")
+            callee, inner = proxy.start_inbound(self.app, keys, PROXY_CORE, self.directory / "callee", self.load.is_grpc)
             caller, self.listen = proxy.start_outbound(self.app, inner, keys, PROXY_CORE, self.directory / "caller")
-            process, *others = (caller, callee) if self.scenario == "caller" else (callee, caller)
+            process, *others = (caller, callee) if self.side == "caller" else (callee, caller)
         else:
-            mode = "http2" if self.scenario == "h2" else "http1"
-            process, self.listen = proxy.start(self.app, mode, PROXY_CORE, self.directory)
+            process, self.listen = proxy.start(self.app, self.load.mode, PROXY_CORE, self.directory)
         export = [f"OTEL_EXPORTER_OTLP_ENDPOINT={self.collector}", "OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf",
                   "OTEL_TRACES_SAMPLER=parentbased_traceidratio", "OTEL_TRACES_SAMPLER_ARG=0.1"]
         process.command[:0] = ["env", *(export if self.scenario == "spans" else []), *wrapper]
         with contextlib.ExitStack() as stack:
             for one in (process, *others):
                 stack.enter_context(one)
-            wait_until(lambda: proxies.answers(self.listen, is_http2), 60, "the sidecar", process)
+            wait_until(lambda: proxies.answers(self.listen, self.load.mode.startswith("http2")), 60, "the sidecar", process)
             self.send(COUNTED_REQUESTS // 10)
             yield process
 
     def send(self, requests: int, *wrapper: str) -> None:
-        command = [*wrapper, "h2load", *LOADS[self.scenario], f"-n{requests}", f"http://{self.listen}/"]
-        output = load.run_on(LOAD_CORE, command, 120)
-        if load.parse_h2load(output) != (requests, 0):
+        is_http2 = self.load.mode.startswith("http2")
+        clients = ["-c4", "-m16"] if self.load.is_grpc else ["-c16", "-m16"] if is_http2 else ["--h1", "-c64"]
+        with load.h2load_request(self.listen, self.load.shape or GET) as request:
+            output = load.run_on(LOAD_CORE, [*wrapper, "h2load", *clients, f"-n{requests}", *request], 120)
+        # h2load takes HAProxy's status lines without a reason phrase for failures.
+        done, failed = load.parse_h2load(output)
+        if done != requests or (failed and self.proxy.name == "outrigger") or "0 4xx, 0 5xx" not in output:
             raise Failure(f"h2load saw failed requests:\n{output}")
 
     def times(self) -> Figures:
@@ -220,8 +226,10 @@ def main() -> None:
     tools = ["perf", "callgrind", "strace"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--outrigger", default=target / "release/outrigger")
+    parser.add_argument("--proxy", choices=("outrigger", "haproxy", "haproxy+work"), default="outrigger")
     parser.add_argument("--app", default=target / "release/examples/echo_app")
-    parser.add_argument("--scenarios", type=comma_list(LOADS), default=list(LOADS))
+    parser.add_argument("--scenarios", type=comma_list(LOADS), default=["post-caller", "post-callee", "grpc-caller", "grpc-callee"],
+                        help=f"of {', '.join(LOADS)}")
     parser.add_argument("--tools", type=comma_list(tools), default=tools)
     parser.add_argument("--functions", type=int, default=0, metavar="N", help="also list the N most costly functions")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="leave the files of the tools in this directory")
@@ -231,7 +239,8 @@ def main() -> None:
         with (tempfile.TemporaryDirectory(prefix="budget-") as place, application(arguments.app, LOAD_CORE, place) as app,
               collector() as url):
             for scenario in arguments.scenarios:
-                bench = Bench(arguments.outrigger, app, url, scenario, arguments.keep or Path(place))
+                proxy = proxies.find(arguments.proxy, arguments.outrigger if arguments.proxy == "outrigger" else None, target)
+                bench = Bench(proxy, app, url, scenario, arguments.keep or Path(place))
                 columns |= measure(bench, arguments.tools, arguments.functions)
     except (Failure, FileNotFoundError) as failure:
         sys.exit(f"failed: {failure}")

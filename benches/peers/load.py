@@ -1,5 +1,6 @@
 """Generates load with wrk and h2load, and keeps idle connections open. Any failed request is a `Failure`."""
 
+import contextlib
 import random
 import re
 import select
@@ -8,6 +9,7 @@ import struct
 import subprocess
 import tempfile
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from processes import Failure
@@ -67,14 +69,22 @@ def shaped(core: int, url: str, seconds: int, shape: Shape, connections: int, pa
         return parse_wrk(run_on(core, command, seconds))
 
 
-def shaped_http2(core: int, address: str, seconds: int, shape: Shape) -> Load:
-    """h2load repeats one request. That saves a proxy little, because HPACK tables do not keep tokens."""
+@contextlib.contextmanager
+def h2load_request(address: str, shape: Shape) -> Iterator[list[str]]:
+    """The arguments for one request of `shape`, which h2load repeats. That saves a proxy little, because HPACK tables do not
+    keep tokens."""
     target, fields = shape.filled(random.Random(1))
     with tempfile.NamedTemporaryFile(prefix="h2load-") as body:
         body.write(shape.body)
         body.flush()
-        options = ["-c4", "-m16", f"-D{seconds}", "-d", body.name, *(f"-H{name}: {value}" for name, value in fields.items())]
-        return logged_h2load(core, f"http://{address}{target}", options, seconds)
+        upload = ["-d", body.name] if shape.body else []
+        yield [*upload, *(f"-H{name}: {value}" for name, value in fields.items()), f"http://{address}{target}"]
+
+
+def repeated(core: int, address: str, shape: Shape, options: list[str], size: int | None = None) -> Load:
+    """`options` give h2load the connections and the end of the load. `size` is that of all response bodies, if it is known."""
+    with h2load_request(address, shape) as (*request, url):
+        return logged_h2load(core, url, [*options, *request], 120, size)
 
 
 def parse_wrk(output):
@@ -166,6 +176,27 @@ class IdleConnections:
             # Closes with a reset, because 10,000 sockets in TIME_WAIT would affect the next measurement.
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             connection.close()
+
+
+class StalledDownloads(IdleConnections):
+    """Clients that ask for a gigabyte, and read nothing."""
+
+    def __enter__(self) -> "StalledDownloads":
+        for index in range(self.count):
+            self.sockets.append(self.open(index))
+            self.sockets[-1].sendall(b"GET /bytes/1000000000 HTTP/1.1\r\nHost: bench\r\n\r\n")
+            # Waits for the start of the response.
+            self.sockets[-1].recv(1, socket.MSG_PEEK)
+        return self
+
+    def fail_if_cut(self) -> None:
+        """Checks that other clients are served, and that the downloads go on."""
+        with IdleConnections(self.address, BATCH) as others:
+            others.fail_if_cut()
+        for connection in self.sockets[::max(1, self.count // BATCH)]:
+            with connection.makefile("rb") as response:
+                if not (start := response.read(1 << 21)).startswith(b"HTTP/1.1 200 ") or len(start) < 1 << 21:
+                    raise Failure(f"a stalled download ended after {len(start)} bytes: {start[:80]!r}")
 
 
 def ask_all(connections):

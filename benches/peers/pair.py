@@ -16,6 +16,7 @@ from pathlib import Path
 
 from budget import LOAD_CORE, LOADS, Bench, collector
 from processes import Failure
+from proxies import Outrigger
 from run import ROOT, application
 
 REQUESTS = 96_000
@@ -43,7 +44,7 @@ def main() -> None:
     try:
         with (tempfile.TemporaryDirectory(prefix="pair-") as place, application(arguments.app, LOAD_CORE, place) as app,
               collector() as url):
-            benches = [Bench(getattr(arguments, name), app, url, scenario, Path(place) / name)
+            benches = [Bench(Outrigger(getattr(arguments, name)), app, url, scenario, Path(place) / name)
                        for name, scenario in zip(("first", "second"), arguments.scenarios)]
             for number in range(arguments.rounds):
                 # Neither always starts first.

@@ -60,13 +60,14 @@ class Proxy:
             **address_fields("APP", app), "HAPROXY_H2": " proto h2" if is_grpc else "",
             **certificate_fields(certificates.ca, certificates.web)})
 
-    def start_outbound(self, app, peer, certificates, core, directory, alpn="h2"):
+    def start_outbound(self, app, peer, certificates, core, directory, alpn="h2", further_peers=()):
         """Like `start`, for the sidecar of `client`: accepts plain HTTP and sends requests to `web` at `peer` with
         mutual TLS.
 
-        `app` is the client's own application, which gets no requests. `alpn` is for HAProxy."""
+        `app` is the client's own application, which gets no requests. `alpn` and `further_peers` are for HAProxy."""
+        servers = "\n".join(f"    server web{number} {one}" for number, one in enumerate((peer, *further_peers), 1))
         return self.launch(self.outbound_config, core, directory, {
-            **address_fields("APP", app), **address_fields("PEER", peer), "HAPROXY_ALPN": alpn,
+            **address_fields("APP", app), **address_fields("PEER", peer), "HAPROXY_ALPN": alpn, "HAPROXY_SERVERS": servers,
             **certificate_fields(certificates.ca, certificates.client)})
 
     def start_tcp(self, app: str, peer: str | None, certificates: Certificates, core: int, directory: Path,

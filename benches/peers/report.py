@@ -42,13 +42,14 @@ TARGETS = [
 ]
 UNIT = {"p99_us": "p99", "cpu_us": "µs CPU per request", "rss_mib": "MiB RSS when idle", "idle_kib": "KiB per idle connection"}
 # What one request is in these scenarios.
-COUNTED = {"handshake": "handshake", "tcp-mesh": "round trip", "tcp-mesh-1m": "MiB", "tcp-mesh-conn": "new connection"}
+COUNTED = {"handshake": "handshake", "mesh-grpc-stream": "100 messages", "mesh-tokens": "100 events",
+           "tcp-mesh": "round trip", "tcp-mesh-1m": "MiB", "tcp-mesh-conn": "new connection"}
 NAMES = {"outrigger": "Outrigger", "haproxy": "HAProxy", "haproxy+work": "HAProxy with work", "nginx": "nginx", "envoy": "Envoy"}
 RIVALS = ["haproxy", "haproxy+work", "envoy"]
 
 
 def headline(scenario):
-    return "idle_kib" if scenario.startswith("idle") else "cpu_us"
+    return "idle_kib" if scenario.startswith(("idle", "stalled")) else "cpu_us"
 
 
 def unit(scenario, measure):
@@ -156,11 +157,12 @@ def publish(page: Path, results, arguments, versions: dict[str, str]) -> None:
                         rounded(results.median(name, "outrigger", "cpu_us") or 0)]) for name in paired), "",
         *section("Latency", "The table shows response times in milliseconds. Only one proxy ran at a time.",
                  [(f"`{name}`, {percentile}", name, f"{percentile}_us", 1000) for name in timed for percentile in ("p50", "p99")]),
-        *section("Memory per connection", "The table shows the resident memory in KiB for each idle keep-alive connection.",
+        *section("Memory per connection", "The table shows the resident memory in KiB for each idle keep-alive connection, and in `stalled`\n"
+                 "for each of 1,000 clients that have stopped reading a download.",
                  lines(idle, "idle_kib")),
         *section("Memory of the process",
                  "The table shows resident memory in MiB: before the load in `idle` and `idle-mtls`, and after it in the others.",
-                 lines(idle + timed, "rss_mib")),
+                 lines([name for name in idle if name.startswith("idle")] + timed, "rss_mib")),
         *(["## Failed measurements", "", "One round of each of these measurements failed, and is not part of the figures above.", "",
            *failures, ""] if failures else [])]), encoding="utf-8")
 

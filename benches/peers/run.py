@@ -26,7 +26,6 @@ import mtls
 import proxies
 import report
 import scenarios
-import shapes
 from processes import Failure, Process, wait_until
 from scenarios import SCENARIOS
 
@@ -38,6 +37,7 @@ IDLE_CONNECTIONS = 10_000
 IDLE_SECONDS = 3
 # Fewer, because each TLS connection of the client costs much more in Python.
 IDLE_TLS_CONNECTIONS = 2_000
+STALLED_CLIENTS = 1_000
 
 
 @dataclass
@@ -184,8 +184,8 @@ def measure_all(arguments: argparse.Namespace, contestants: list[proxies.Proxy])
 def groups(name: str, contestants: list[proxies.Proxy]) -> list[list[proxies.Proxy]]:
     """The proxies that run at the same time."""
     able = [one for one in contestants if not SCENARIOS[name].mode.startswith("tcp") or one.tcp_config]
-    if SCENARIOS[name].shape is shapes.GRPC:
-        # The configurations of the others have no HTTP/2 to the application.
+    if SCENARIOS[name].is_grpc or SCENARIOS[name].mode == "joined":
+        # The configurations of the others have no HTTP/2 to the application, and only one instance.
         able = [one for one in able if proxies.program(one.name) in ("outrigger", "haproxy")]
     ours = [one for one in able if one.name == "outrigger"]
     if SCENARIOS[name].is_alone or able == ours:
@@ -203,6 +203,8 @@ def measure(name: str, group: list[proxies.Proxy], app: str, keys: Any, argument
             return [measure_idle(processes[0], load.IdleConnections(address_pair(addresses[0]), IDLE_CONNECTIONS))]
         if name == "idle-mtls":
             return [measure_idle(processes[0], mtls.IdleConnections(address_pair(addresses[0]), IDLE_TLS_CONNECTIONS, keys))]
+        if name.startswith("stalled"):
+            return [measure_idle(processes[0], load.StalledDownloads(address_pair(addresses[0]), STALLED_CLIENTS))]
 
         def drive_all(seconds: int) -> list[load.Load]:
             return list(threads.map(lambda listen: scenarios.drive(name, listen, keys, arguments, seconds), addresses))

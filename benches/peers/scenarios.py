@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import joined
 import load
 import mtls
 import proxies
@@ -17,7 +18,7 @@ from processes import Failure, Together
 @dataclass(frozen=True)
 class Scenario:
     # Of `Proxy.start`; or `inbound` for the sidecar of a service, and `mesh` for that of its client in front of it.
-    # `tcp-mesh` is `mesh` for a TCP service.
+    # `tcp-mesh` is `mesh` for a TCP service, and `joined` has the six instances of joined.py.
     mode: str = "http1"
     # `/` returns 52 bytes.
     path: str = "/"
@@ -39,15 +40,22 @@ class Scenario:
     # The shortest and longest pause of each client, between its requests of `shape`.
     pause_ms: tuple[int, int] | None = None
 
+    @property
+    def is_grpc(self) -> bool:
+        return self.shape is not None and self.shape.is_grpc
+
 
 LARGE = "/bytes/65536"
 SCENARIOS = {
     "mesh-post": Scenario("mesh", shape=shapes.POST),
     "mesh-grpc": Scenario("mesh", shape=shapes.GRPC),
+    "mesh-grpc-stream": Scenario("mesh", shape=shapes.GRPC_STREAM, count=512),
+    "mesh-tokens": Scenario("mesh", shape=shapes.TOKENS, count=128),
+    "joined": Scenario("joined", shape=shapes.POST),
     "mesh-browser": Scenario("mesh", shape=shapes.BROWSER),
     "mesh-untrained": Scenario("mesh", shape=shapes.UNTRAINED),
     "mesh-conn": Scenario("mesh", has_keep_alive=False),
-    "mesh-pause": Scenario("mesh", shape=shapes.Shape("GET", "/"), pause_ms=(10, 10)),
+    "mesh-pause": Scenario("mesh", shape=shapes.GET, pause_ms=(10, 10)),
     "mesh-post-pause": Scenario("mesh", shape=shapes.POST, connections=16, pause_ms=(5, 15)),
     "post": Scenario(shape=shapes.POST),
     "h2-h1": Scenario("http2-http1"),
@@ -73,6 +81,8 @@ SCENARIOS = {
     "saturated-mesh-post": Scenario("mesh", shape=shapes.POST, is_alone=True),
     "idle": Scenario(is_alone=True),
     "idle-mtls": Scenario("inbound", is_alone=True),
+    "stalled": Scenario(is_alone=True),
+    "stalled-mesh": Scenario("mesh", is_alone=True),
 }
 # Of `run.py --main`.
 MAIN = ["mesh-post", "mesh-post-pause", "mesh", "post", "mesh-64k", "saturated-mesh-post"]
@@ -83,6 +93,10 @@ def started(scenario: Scenario, proxy: proxies.Proxy, app: str, keys: Any, core:
             place: Path) -> Iterator[tuple[Together, str]]:
     """Starts and checks the processes of one proxy; yields them, and the address for the load."""
     place.mkdir()
+    if scenario.mode == "joined":
+        with joined.started(proxy, app, keys, core, place) as mesh:
+            yield mesh
+        return
     if scenario.mode not in ("inbound", "mesh", "tcp-mesh"):
         process, listen = proxy.start(app, scenario.mode, core, place)
         with process:
@@ -93,7 +107,7 @@ def started(scenario: Scenario, proxy: proxies.Proxy, app: str, keys: Any, core:
         return
     is_tcp = scenario.mode == "tcp-mesh"
     inbound, inner = (proxy.start_tcp(app, None, keys, core, place / "inbound", scenario.buffer) if is_tcp
-                      else proxy.start_inbound(app, keys, core, place / "inbound", scenario.shape is shapes.GRPC))
+                      else proxy.start_inbound(app, keys, core, place / "inbound", scenario.is_grpc))
     with inbound:
         mtls.wait_for_answers(inbound, inner, keys)
         mtls.fail_unless_strict(inner, keys, ["TLS 1.2"] if is_tcp and proxy.name == "haproxy" else [])
@@ -116,8 +130,11 @@ def drive(name: str, listen: str, keys: Any, arguments: argparse.Namespace, seco
     url = f"http://{listen}{scenario.path}"
     if scenario.mode == "inbound":
         return mtls.handshakes(core, listen, keys, seconds)
-    if scenario.shape is shapes.GRPC:
-        return load.shaped_http2(core, listen, seconds, shapes.GRPC)
+    if scenario.shape and (scenario.is_grpc or scenario.count):
+        clients = ["-c4", "-m16"] if scenario.is_grpc else ["--h1", "-c64"]
+        requests = scenario.count * seconds
+        size = requests * shapes.TOKENS_BYTES if scenario.shape is shapes.TOKENS else None
+        return load.repeated(core, listen, scenario.shape, [*clients, f"-n{requests}" if requests else f"-D{seconds}"], size)
     if scenario.shape:
         return load.shaped(core, url, seconds, scenario.shape, scenario.connections, scenario.pause_ms)
     if scenario.mode.startswith("http2"):

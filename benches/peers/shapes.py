@@ -2,7 +2,7 @@
 
 import base64
 import random
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 
 @dataclass(frozen=True)
@@ -12,6 +12,10 @@ class Shape:
     target: str
     fields: dict[str, str] = field(default_factory=dict)
     body: bytes = b""
+
+    @property
+    def is_grpc(self) -> bool:
+        return self.fields.get("content-type") == "application/grpc"
 
     def filled(self, source: random.Random) -> tuple[str, dict[str, str]]:
         """Returns the target and the fields of one request."""
@@ -29,6 +33,7 @@ class Shape:
 
 
 TRACE = "00-{hex}-{span}-01"
+GET = Shape("GET", "/")
 # Twelve fields and 1 KiB. The application answers with ten fields and 2 KiB.
 POST = Shape("POST", "/api/v2/orders/{number}/items?expand=price&currency=EUR", {
     "User-Agent": "checkout/4.12.1 okhttp/4.12.0", "Accept": "application/json", "Accept-Encoding": "gzip",
@@ -49,6 +54,11 @@ GRPC = Shape("POST", "/shop.Orders/Get", {
     "content-type": "application/grpc", "te": "trailers", "user-agent": "grpc-go/1.64.0", "grpc-timeout": "10S",
     "authorization": "Bearer {token}", "traceparent": TRACE, "x-tenant": "northwind",
 }, b"\0" + (256).to_bytes(4, "big") + b"x" * 256)
+# The application answers with 100 messages of 64 bytes, 1 ms apart.
+GRPC_STREAM = replace(GRPC, target="/shop.Feed/100")
+# The application answers with 100 server-sent events, 5 ms apart.
+TOKENS = replace(POST, target="/tokens/100")
+TOKENS_BYTES = 100 * 75
 # build/train.py must not get a request like this one, so that it shows what an untrained request costs.
 UNTRAINED = Shape("PATCH", "/api/documents/{hex}", {
     "Content-Type": "application/merge-patch+json", "If-Match": '"{span}"', "X-Api-Key": "{hex}{hex}", "X-B3-TraceId": "{hex}",

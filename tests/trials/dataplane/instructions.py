@@ -11,7 +11,7 @@ from harness.needs import need_tools, skip
 from harness.programs import ROOT, echo_app, outrigger_binary
 
 # With the pinned compiler. Change them in the commit that changes the cost, and say why.
-RECORD = {"caller": 365_000, "callee": 525_000}
+RECORD = {"GET, caller": 372_000, "GET, callee": 525_000, "gRPC, caller": 747_000, "gRPC, callee": 904_000, "POST, alone": 721_000}
 TOLERANCE = 0.03
 
 
@@ -23,7 +23,7 @@ def main() -> None:
         command = [sys.executable, f"{ROOT}/benches/peers/instructions.py", outrigger_binary(), app]
         counts = json.loads(subprocess.check_output(command))
     for name, record in RECORD.items():
-        check(abs(counts[name] / record - 1) <= TOLERANCE, f"the {name} needs {counts[name]:.0f} instructions, recorded {record}",
+        check(abs(counts[name] / record - 1) <= TOLERANCE, f"{name}: {counts[name]:.0f} instructions, recorded {record}",
               f"{counts}; benches/peers/budget.py shows where they go")
 
 
