@@ -33,6 +33,8 @@ pub(crate) struct Inserts {
     flushed: WakerSlot,
     /// Whether hyper holds a body that it has not read to its end.
     pub(crate) has_body: Cell<bool>,
+    /// Whether hyper has dropped a body since it last flushed, and so may hold the end of that message.
+    pub(crate) has_end: Cell<bool>,
 }
 
 impl Inserts {
@@ -124,6 +126,7 @@ impl Inserts {
     /// Called when the codec flushes, which it does when it has nothing left to write.
     pub(super) fn on_flush(&self) {
         self.is_writing.set(false);
+        self.has_end.set(false);
         if self.buffered.take() > 0 {
             self.flushed.wake();
         }

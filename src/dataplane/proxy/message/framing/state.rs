@@ -233,8 +233,14 @@ impl ConnState {
 
     /// Whether the connection has been between two requests for a while. Its reader is woken when that begins.
     pub(crate) fn is_resting(&self) -> bool {
-        self.may_rest.get()
-            && self.phase.get() == Phase::Idle
+        self.may_rest.get() && self.is_between_requests()
+    }
+
+    /// Whether all requests were answered, and the codec has written those responses.
+    pub(crate) fn is_between_requests(&self) -> bool {
+        self.phase.get() == Phase::Idle
+            && !self.inserts.has_body.get()
+            && !self.inserts.has_end.get()
             && self.active.get() == 0
             && self.heads.get() == self.started.get()
             && !self.is_write_blocked()

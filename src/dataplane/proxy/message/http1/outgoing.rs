@@ -104,6 +104,7 @@ impl<B: SentBody> Body for OutgoingBody<B> {
 impl<B> Drop for OutgoingBody<B> {
     fn drop(&mut self) {
         self.inserts.has_body.set(false);
+        self.inserts.has_end.set(true);
     }
 }
 

@@ -32,10 +32,19 @@ use outrigger_snapshot::listeners::message::HeaderCase;
 /// Limit of hyper's read buffer. Above the largest head that a guard can pass; the guard limits each read.
 const MAX_BUFFER: usize = 2 * 1024 * 1024;
 
+/// Connections of a worker that may keep hyper's buffers between two requests: about 10 MiB.
+const MAX_BUFFERED: usize = 512;
+
+thread_local! {
+    /// Has a clone for each connection that hyper has now.
+    static BUFFERED: Rc<()> = Rc::default();
+}
+
 /// Calls `service` for each request until the connection must close, or a response turns it into a tunnel (101, or 2xx
 /// to CONNECT). If the client disconnects, the call is dropped. Everything runs in the task that polls this; only a
 /// request body may be read by another one. A connection that is idle for a while is taken from hyper until its next
-/// request, because hyper keeps its buffers. Returns the data that hyper has received after the last request.
+/// request, because hyper keeps its buffers; among many connections, that happens after each response.
+/// Returns the data that hyper has received after the last request.
 ///
 /// # Errors
 /// If the connection must be closed immediately.
@@ -59,14 +68,17 @@ where
     loop {
         let service = service_fn(|request| shared.call(request, &service));
         let mut connection = Box::new(builder(settings).serve_connection(TokioIo::new(&mut *io), service));
+        let buffered = BUFFERED.with(Rc::clone);
+        let may_rest = || match Rc::strong_count(&buffered) > MAX_BUFFERED {
+            true => shared.state.is_between_requests(),
+            false => shared.state.is_resting(),
+        };
         let has_ended = poll_fn(|cx| {
             let polled = connection.poll_without_shutdown(cx);
             shared.task.register(cx);
             shared.skip_unread(cx);
             match polled {
-                Poll::Pending if shared.state.is_resting() && !shared.is_uploading.get() => {
-                    Poll::Ready(Ok(false))
-                }
+                Poll::Pending if may_rest() && !shared.is_uploading.get() => Poll::Ready(Ok(false)),
                 // hyper ends without waiting for its last write; polled again, it goes on.
                 Poll::Ready(Ok(())) if shared.state.is_write_blocked() => Poll::Pending,
                 polled => polled.map_ok(|()| true),
@@ -85,7 +97,7 @@ where
             return Ok(received);
         }
         io.unread(&received);
-        drop(received);
+        drop((received, buffered));
         if !poll_fn(|cx| io.poll_readable(cx)).await? {
             return Ok(Bytes::new());
         }

@@ -193,3 +193,32 @@ async fn a_tunnel_gets_what_was_received_after_its_request() {
     };
     assert_eq!(guarded(io, service).await.expect("CONNECT must open a tunnel"), b"early");
 }
+
+#[tokio::test(start_paused = true)]
+async fn among_many_connections_one_gives_up_its_buffers_after_each_whole_response() {
+    let others = vec![BUFFERED.with(Rc::clone); MAX_BUFFERED];
+    let (mut client, io) = tokio::io::duplex(1000);
+    let body = || {
+        let data = (0..40).map(|_| Ok(Frame::data(Bytes::from_static(&[b'x'; 5000]))));
+        let trailers = [(header::ETAG, HeaderValue::from_static("end"))].into_iter().collect();
+        frames(data.chain([Ok(Frame::trailers(trailers))]).collect())
+    };
+    let asking = async {
+        for count in [1, 3, 1] {
+            client.write_all("GET / HTTP/1.1\r\nHost: a\r\n\r\n".repeat(count).as_bytes()).await.unwrap();
+            let mut received = Vec::new();
+            while tokio::time::timeout(Duration::from_secs(1), client.read_buf(&mut received)).await.is_ok() {
+            }
+            let text = String::from_utf8(received).unwrap();
+            assert_eq!(
+                (text.matches('x').count(), text.matches(": end\r\n\r\n").count()),
+                (count * 200_000, count)
+            );
+            assert_eq!(Rc::strong_count(&others[0]), MAX_BUFFERED + 1);
+        }
+    };
+    tokio::select! {
+        served = guarded(io, async |_| Response::new(body())) => panic!("the connection has ended: {:?}", served.err()),
+        () = asking => {}
+    }
+}
