@@ -153,6 +153,8 @@ fn run_worker(listener: std::net::TcpListener, app: &Arc<App>) -> std::io::Resul
 /// Serves one connection until either side closes it. Errors are ignored.
 async fn serve(stream: TcpStream, app: Arc<App>) {
     let _ = stream.set_nodelay(true);
+    // A thousand stalled downloads would otherwise use up the machine's memory for TCP.
+    let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(256 * 1024);
     let Ok(http2) = opens_with_http2_preface(&stream).await else { return };
     let service = service_fn(move |request| {
         let app = Arc::clone(&app);

@@ -194,6 +194,8 @@ class StalledDownloads(IdleConnections):
         with IdleConnections(self.address, BATCH) as others:
             others.fail_if_cut()
         for connection in self.sockets[::max(1, self.count // BATCH)]:
+            # The kernel may have dropped packets for lack of memory, and repeats them late.
+            connection.settimeout(60)
             with connection.makefile("rb") as response:
                 if not (start := response.read(1 << 21)).startswith(b"HTTP/1.1 200 ") or len(start) < 1 << 21:
                     raise Failure(f"a stalled download ended after {len(start)} bytes: {start[:80]!r}")

@@ -188,6 +188,9 @@ def groups(name: str, contestants: list[proxies.Proxy]) -> list[list[proxies.Pro
         # The configurations of the others have no HTTP/2 to the application, and only one instance.
         able = [one for one in able if proxies.program(one.name) in ("outrigger", "haproxy")]
     ours = [one for one in able if one.name == "outrigger"]
+    if name.startswith("stalled"):
+        # The others let the kernel queue megabytes for each client, which uses up the machine's memory for TCP.
+        able = ours
     if SCENARIOS[name].is_alone or able == ours:
         return [[one] for one in able]
     return [[*ours, peer] for peer in able if peer not in ours]

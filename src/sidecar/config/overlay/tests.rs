@@ -313,7 +313,7 @@ fn a_record_that_conflicts_with_the_file_is_found_among_many() {
     let base = base(&text);
     let mut records: Vec<Record> =
         (0..20).map(|n| record(&format!("routes/r{n:02}"), &format!("service: other{n}"))).collect();
-    records.insert(7, record("routes/db", "service: db"));
+    records.insert(7, record("policies/db", "protocol: http1"));
     let overlaid = base.overlay(&records);
     let found: Vec<usize> =
         (0..records.len()).filter(|at| overlaid.statuses[*at].reason().is_some()).collect();
