@@ -308,12 +308,11 @@ fn a_stored_rule_does_not_change_the_default_action() {
 
 #[test]
 fn a_record_that_conflicts_with_the_file_is_found_among_many() {
-    let text = FILE.replace("services:", "mesh: { node: a, gossip_key: '0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef', data_dir: none }\nservices:")
-        + "listeners: { tcp: [{ name: db, address: 127.0.0.1:5432, service: db }] }\n";
+    let text = FILE.replace("services:", "mesh: { node: a, gossip_key: '0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef', data_dir: none }\nservices:\n  db: { retry: { per_try_timeout: 5s } }");
     let base = base(&text);
     let mut records: Vec<Record> =
         (0..20).map(|n| record(&format!("routes/r{n:02}"), &format!("service: other{n}"))).collect();
-    records.insert(7, record("policies/db", "protocol: http1"));
+    records.insert(7, record("policies/db", "timeout: 1s"));
     let overlaid = base.overlay(&records);
     let found: Vec<usize> =
         (0..records.len()).filter(|at| overlaid.statuses[*at].reason().is_some()).collect();
