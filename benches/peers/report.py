@@ -8,39 +8,29 @@ from pathlib import Path
 
 from scenarios import SCENARIOS
 
+LOWER_CPU = {"mesh-grpc": 0.95, "h2-h1": 0.97, "mesh": 0.97, "mesh-post": 0.88, "mesh-pause": 0.9, "mesh-64k": 0.7}
 # (scenario, measure, rival or None for an absolute value, limit): the project's targets.
 TARGETS = [
-    ("mesh-post", "cpu_us", "haproxy", 1.1),
-    ("post", "cpu_us", "haproxy", 1.1),
-    ("mesh-conn", "cpu_us", "haproxy", 1.0),
-    ("h2-h1", "cpu_us", "haproxy", 1.1),
-    ("mesh-pause", "cpu_us", "haproxy", 0.85),
-    ("saturated-mesh-post", "p99_us", "haproxy", 1.0),
-    ("mesh", "cpu_us", "haproxy", 1.0),
-    ("mesh-64k", "cpu_us", "haproxy", 0.7),
-    ("h2", "cpu_us", "haproxy", 1.0),
-    ("h1", "cpu_us", "haproxy", 1.1),
-    ("h1", "cpu_us", "nginx", 1.1),
-    ("h1-64k", "cpu_us", "haproxy", 0.9),
-    ("saturated-64k", "p99_us", "haproxy", 1.0),
-    ("saturated-mesh-64k", "p99_us", "haproxy", 1.0),
+    *((name, "cpu_us", "haproxy" if scenario.mode.startswith("tcp") else "haproxy+work", LOWER_CPU.get(name, 1.0))
+      for name, scenario in SCENARIOS.items() if not scenario.is_alone),
+    *((name, "p99_us", "haproxy+work", 1.1) for name in SCENARIOS if name.startswith("saturated")),
     ("latency-64k", "p99_us", "haproxy", 1.0),
-    ("mesh-1m", "cpu_us", "haproxy", 1.15),
-    ("tcp", "cpu_us", "haproxy", 1.1),
-    ("tcp-64k", "cpu_us", "haproxy", 1.1),
-    ("tcp-mesh", "cpu_us", "haproxy", 1.0),
-    ("tcp-mesh-1m", "cpu_us", "haproxy", 1.0),
-    ("tcp-mesh-conn", "cpu_us", "haproxy", 1.0),
+    ("h1", "cpu_us", "nginx", 1.1),
+    ("handshake", "cpu_us", "nginx", 1.0),
     ("h1", "cpu_us", "envoy", 0.45),
     ("h2", "cpu_us", "envoy", 0.6),
     ("mesh", "cpu_us", "envoy", 0.45),
-    ("handshake", "cpu_us", "nginx", 1.0),
+    ("saturated-mesh-post", "rss_mib", "haproxy+work", 1.1),
+    ("saturated-mesh-64k", "rss_mib", "haproxy+work", 1.2),
     # 16 MB.
     ("idle", "rss_mib", None, 15.25),
-    ("idle", "idle_kib", None, 5),
+    ("idle", "idle_kib", None, 2.5),
     ("idle-mtls", "idle_kib", None, 16),
+    # docs/reference/sizing.md promises 512 for each sidecar.
+    ("stalled", "idle_kib", None, 512),
+    ("stalled-mesh", "idle_kib", None, 700),
 ]
-UNIT = {"p99_us": "p99", "cpu_us": "µs CPU per request", "rss_mib": "MiB RSS when idle", "idle_kib": "KiB per idle connection"}
+UNIT = {"p99_us": "p99", "cpu_us": "µs CPU per request", "rss_mib": "MiB RSS", "idle_kib": "KiB per connection"}
 # What one request is in these scenarios.
 COUNTED = {"handshake": "handshake", "mesh-grpc-stream": "100 messages", "mesh-tokens": "100 events",
            "tcp-mesh": "round trip", "tcp-mesh-1m": "MiB", "tcp-mesh-conn": "new connection"}
