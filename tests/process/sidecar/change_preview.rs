@@ -149,7 +149,7 @@ async fn a_change_warns_of_limits_that_requests_exceed_and_of_entries_without_ef
         ("ratelimits: { a: { destination: web, rate: 1/m, shadow: true } }", ""),
         (&route(&format!("{all}, rate_limit: {{ rate: 1/h }}")), "the rate limit `new` allows 1/h"),
         ("policies: { fixed: { timeout: 250ms } }", "at web: the route `fixed` sets its own"),
-        (&route("listeners: [outbound, pubic], match: { hosts: [a] }"), "sidecar has a listener `pubic`"),
+        (&route("listeners: [outbound, pubic], match: { hosts: [a] }"), "has a listener `pubic` with routes"),
         ("policies: { pay: { connect_timeout: 5s } }", "the change of `policies/pay` has no effect"),
         ("policies: { web: { egress: { hosts: [a.example] } } }", "`egress` in `policies/web` has no effect"),
         (

@@ -99,7 +99,7 @@ pub(super) fn missing_listeners(
         parts.extend(missing.map(|name| HiddenPart {
             key: key.clone(),
             cause: Cause::NoSidecar.as_str().to_owned(),
-            reason: format!("no running sidecar has a listener `{name}`"),
+            reason: format!("none of its sidecars has a listener `{name}` with routes"),
             ..HiddenPart::default()
         }));
     }
