@@ -13,7 +13,7 @@ from processes import Process, Together, wait_until
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/trials"))
 
-from harness.joined import OUTBOUND, Joined  # noqa: E402
+from harness.joined import OUTBOUND, Joined
 
 INSTANCES = 6
 # The `Host` of the requests.

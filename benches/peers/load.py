@@ -11,6 +11,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import Self
 
 from processes import Failure
 from shapes import Shape
@@ -181,7 +182,7 @@ class IdleConnections:
 class StalledDownloads(IdleConnections):
     """Clients that ask for a gigabyte, and read nothing."""
 
-    def __enter__(self) -> "StalledDownloads":
+    def __enter__(self) -> Self:
         for index in range(self.count):
             self.sockets.append(self.open(index))
             self.sockets[-1].sendall(b"GET /bytes/1000000000 HTTP/1.1\r\nHost: bench\r\n\r\n")
