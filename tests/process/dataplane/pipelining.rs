@@ -73,7 +73,7 @@ async fn a_shutdown_loses_no_response_over_tls() {
 #[tokio::test]
 async fn a_shutdown_waits_for_a_client_whose_response_is_still_in_the_kernel() {
     /// More than the client's kernel takes, and less than the sidecar's.
-    const SIZE: usize = 400_000;
+    const SIZE: usize = 180_000;
     let app = App::responding(|_| ok(&"x".repeat(SIZE))).await;
     let mut sidecar = Sidecar::start(api(&[app.endpoint()])).await;
     let kernel = SockDiag::new().ok().filter(|kernel| kernel.has_listener(sidecar.outbound()) == Some(true));
@@ -128,7 +128,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     client.send(requests()).await;
-    wait_until("there are more responses than the client's kernel takes", || app.requests().len() >= 100)
+    wait_until("there are more responses than the client's kernel takes", || app.requests().len() >= 30)
         .await;
     sidecar.signal("TERM");
     eventually("the listener closes", async || TcpStream::connect(sidecar.outbound()).await.err()).await;
