@@ -125,9 +125,9 @@ def change_mesh(session: Session) -> None:
     send = session.send
     before = send("PUT", "/v1/routes/one", ROUTE % "one")["revision"]
     send("PUT", "/v1/routes/moved", "{ match: { path_prefix: /moved }, redirect: { path: /one } }")
-    send("PUT", "/v1/routes/bad", "{ service: pay, timout: 1s }", expect=422)
+    send("PUT", "/v1/routes/bad", "{ match: { path: /bad }, service: pay, timout: 1s }", expect=422)
     send("PUT", "/v1/routes/one?if_revision=0", ROUTE % "one", expect=409)
-    send("PUT", "/v1/kv", {"key": "routes/invalid", "value": "{ service: pay, timout: 1s }"})
+    send("PUT", "/v1/kv", {"key": "routes/invalid", "value": "{ match: { path: /bad }, service: pay, timout: 1s }"})
     send("PUT", "/v1/intentions/guest", "{ source: guest, action: deny, destination: pay }")
     send("PUT", "/v1/policies/pay", "{ slow_start: 5s }")
     send("PUT", "/v1/ratelimits/pay", "{ rate: 100000/s, destination: pay }")

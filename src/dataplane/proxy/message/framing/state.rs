@@ -239,6 +239,8 @@ impl ConnState {
     /// Whether all requests were answered, and the codec has written those responses.
     pub(crate) fn is_between_requests(&self) -> bool {
         self.phase.get() == Phase::Idle
+            // A request can end in another task, before its connection has the response.
+            && (self.is_responding.get() || self.started.get() == 0)
             && !self.inserts.has_body.get()
             && !self.inserts.has_end.get()
             && self.active.get() == 0

@@ -209,6 +209,17 @@ fn a_half_closed_client_does_not_expire_if_it_asked_to_close_the_connection() {
 }
 
 #[test]
+fn a_connection_is_not_between_requests_until_it_has_the_response() {
+    let state = Bench::new().state;
+    state.enter_phase(Phase::Idle);
+    state.record_heads(1, false);
+    drop(state.begin_request());
+    assert!(!state.is_between_requests());
+    state.begin_response();
+    assert!(state.is_between_requests());
+}
+
+#[test]
 fn a_half_closed_client_that_asked_to_close_is_probed_until_its_response_begins() {
     for is_responding in [false, true] {
         let bench = Bench::new();
