@@ -109,6 +109,8 @@ async fn a_port_in_use_fails_the_reload_and_changes_nothing() {
     assert_eq!(app_name(first).await, b"old");
     until_closed(second).await;
 
+    // A process that another test is just starting has a copy of the descriptor, which would go on listening.
+    socket2::SockRef::from(&taken.1).shutdown(std::net::Shutdown::Read).expect("it listens");
     drop(taken.1);
     assert_eq!(sidecar.reload().await.0, 200);
     for (_, address, _) in listeners {
