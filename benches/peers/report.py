@@ -28,7 +28,7 @@ TARGETS = [
     ("idle-mtls", "idle_kib", None, 16),
     # docs/reference/sizing.md promises 512 for each sidecar.
     ("stalled", "idle_kib", None, 512),
-    ("stalled-mesh", "idle_kib", None, 700),
+    ("stalled-mesh", "idle_kib", None, 2 * 512),
 ]
 UNIT = {"p99_us": "p99", "cpu_us": "µs CPU per request", "rss_mib": "MiB RSS", "idle_kib": "KiB per connection"}
 # What one request is in these scenarios.
