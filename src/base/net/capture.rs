@@ -64,12 +64,9 @@ pub struct Applied {
     /// The addresses that were called then.
     #[serde(default)]
     pub stopped_addresses: Vec<IpAddr>,
-    /// Whether a list of hosts is held back, because it would open what the machine's firewall closes to single users.
-    #[serde(default)]
-    pub bypasses_user_rules: bool,
 }
 
-/// The machine's own rules for outbound connections. They see a captured one as a connection to the outbound listener.
+/// The machine's own rules for outbound connections. They see a call to a member as a connection to the outbound listener.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OutputFilter {
@@ -79,6 +76,8 @@ pub enum OutputFilter {
     Compatible,
     /// They have blocked a test call. To capture further destinations would cut the machine off from them.
     Blocking,
+    /// The kernel has refused to show them the destinations of calls to other hosts. To capture those would bypass them.
+    Blind,
 }
 
 /// The file that has [`Applied`] among its fields. Each network namespace has its own rules, and so its own file.

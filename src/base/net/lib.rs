@@ -16,6 +16,7 @@ mod links;
 mod listen;
 mod local_ip;
 mod netlink;
+pub mod nftables;
 mod original;
 pub mod peer_watch;
 pub mod proxy_protocol;

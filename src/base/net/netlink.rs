@@ -1,8 +1,8 @@
-//! The messages and attributes of rtnetlink(7), and a socket for one request.
+//! The messages and attributes of netlink(7), and a socket for one request.
 
 use std::io::{self, Read as _, Write as _};
 
-use socket2::{Domain, Socket, Type};
+use socket2::{Domain, Protocol, Socket, Type};
 
 pub(super) const NLM_F_DUMP: u16 = 0x300;
 /// `NLM_F_CREATE` and `NLM_F_EXCL`: fails if the object exists.
@@ -10,24 +10,33 @@ pub(super) const NLM_F_NEW: u16 = 0x600;
 pub(super) const NLMSG_DONE: u16 = 3;
 /// The same in every network namespace.
 pub(super) const LOOPBACK_INDEX: u32 = 1;
-/// `AF_NETLINK`; its protocol 0 is `NETLINK_ROUTE`.
+/// `AF_NETLINK`.
 const NETLINK: i32 = 16;
+const NETLINK_ROUTE: i32 = 0;
 const NLM_F_REQUEST: u16 = 1;
 const NLM_F_ACK: u16 = 4;
 /// Also the acknowledgement, with the error 0.
-const NLMSG_ERROR: u16 = 2;
+pub(super) const NLMSG_ERROR: u16 = 2;
 /// The length of `nlmsghdr`.
 const HEADER_LEN: usize = 16;
 
-/// Sends a request, and returns the socket that has the response.
-pub(super) fn ask(kind: u16, flags: u16, body: &[u8]) -> io::Result<Socket> {
-    let mut socket = Socket::new(Domain::from(NETLINK), Type::DGRAM, None)?;
-    // The kernel writes each part of its response before the system call that asks for it returns.
+/// A socket that never waits: the kernel writes each part of its response before the system call that asks for it returns.
+pub(super) fn open(protocol: i32) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::from(NETLINK), Type::DGRAM, Some(Protocol::from(protocol)))?;
     socket.set_nonblocking(true)?;
+    Ok(socket)
+}
+
+/// A request with its header.
+pub(super) fn message(kind: u16, flags: u16, body: &[u8]) -> Vec<u8> {
     let (length, flags) = ((HEADER_LEN + body.len()) as u32, NLM_F_REQUEST | flags);
-    let message =
-        [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], body].concat();
-    socket.write_all(&message)?;
+    [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], body].concat()
+}
+
+/// Sends a request of rtnetlink(7), and returns the socket that has the response.
+pub(super) fn ask(kind: u16, flags: u16, body: &[u8]) -> io::Result<Socket> {
+    let mut socket = open(NETLINK_ROUTE)?;
+    socket.write_all(&message(kind, flags, body))?;
     Ok(socket)
 }
 

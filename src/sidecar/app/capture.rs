@@ -122,12 +122,11 @@ impl Follower {
         let running = self.state.running();
         let applied = run_blocking(|| capture::read(&capture::applied_file())).ok().flatten();
         // In a container, the sidecar cannot see the file.
-        let Applied {
-            scope, open_ports, container_stopped_at, stopped_addresses, bypasses_user_rules, ..
-        } = applied.unwrap_or_else(|| match running.bundle.listeners.capture {
-            CaptureScope::All => Applied { scope: Scope::EVERYTHING, ..Applied::default() },
-            CaptureScope::Mesh => Applied::default(),
-        });
+        let Applied { scope, open_ports, container_stopped_at, stopped_addresses, output_filter } = applied
+            .unwrap_or_else(|| match running.bundle.listeners.capture {
+                CaptureScope::All => Applied { scope: Scope::EVERYTHING, ..Applied::default() },
+                CaptureScope::Mesh => Applied::default(),
+            });
         let lacks_members = !scope.everything && !wanted.members.is_subset(&scope.members);
         CaptureState {
             takes_hosts: wanted.everything
@@ -138,7 +137,7 @@ impl Follower {
             open_ports,
             container_stopped_at,
             stopped_addresses,
-            bypasses_user_rules,
+            holds_hosts_back: wanted.everything && output_filter == capture::OutputFilter::Blind,
         }
     }
 }

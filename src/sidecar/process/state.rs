@@ -174,8 +174,8 @@ pub struct CaptureState {
     pub container_stopped_at: Option<u64>,
     /// The addresses that were called then.
     pub stopped_addresses: Vec<std::net::IpAddr>,
-    /// Whether a list of hosts is held back, because it would open what the machine's firewall closes to single users.
-    pub bypasses_user_rules: bool,
+    /// Whether a list of hosts is held back, because the machine's firewall would not see the destinations of its calls.
+    pub holds_hosts_back: bool,
 }
 
 /// A lasting machine that takes no part in the mesh, although it has not been removed.

@@ -10,12 +10,10 @@ use super::{
     apply::Ipv6,
     guards,
     networks::Family,
-    others::Others,
     ports::{InboundPorts, Ports},
     record::Record,
     rules::{OWN_PORTS, RedirectRules, non_loopback},
     sockets::Sockets,
-    user_rules,
     users::User,
 };
 use outrigger_config::{self as config, Config, FileSource, ProcessEnvironment, Style};
@@ -128,26 +126,29 @@ pub(super) fn reloaded_rules(args: &RuleArgs, active: &RedirectRules) -> Result<
 }
 
 /// Sets the destinations to those that the sidecar asks for. A list of hosts must neither cut a machine off whose firewall blocks
-/// captured calls, nor open what that closes to single users.
+/// captured calls, nor open what that closes.
 pub(super) fn read_members(rules: &mut RedirectRules, filter: OutputFilter, warnings: &mut Vec<String>) {
-    rules.members = None;
+    let known = rules.members.take().or(rules.members_beside_hosts.take());
     let Some(file) = &rules.request_file else { return };
     match capture::read::<Request>(file).map(Option::unwrap_or_default) {
         Ok(Request { scope, strict, .. }) => {
-            let has_list = scope.everything || rules.has_host_list;
-            let read = || rules.outbound.is_some_and(|port| user_rules::are_bypassed(&Others::read(), port));
-            rules.bypasses_user_rules = has_list.then(|| rules.bypasses_user_rules.unwrap_or_else(read));
-            let is_widened = rules.bypasses_user_rules == Some(false) && filter == OutputFilter::Compatible;
-            rules.members = (!is_widened).then_some(scope.members);
+            if (scope.everything || rules.has_host_list) && filter == OutputFilter::Compatible {
+                rules.members_beside_hosts = Some(scope.members);
+            } else {
+                rules.members = Some(scope.members);
+            }
             let mut bridges = guards::bridges();
             rules.strict_members = if bridges.is_empty() { Default::default() } else { strict };
             bridges.retain(|name| !is_bridge(name));
             rules.other_bridges = bridges;
         }
-        Err(error) => warnings.push(format!(
-            "all destinations are redirected, because {} cannot be read: {error}",
-            file.display()
-        )),
+        Err(error) => {
+            rules.members_beside_hosts = Some(known.unwrap_or_default());
+            warnings.push(format!(
+                "all destinations are redirected, because {} cannot be read: {error}",
+                file.display()
+            ));
+        }
     }
 }
 

@@ -1,10 +1,12 @@
 //! `outrigger iptables apply` and `remove`: the redirection, all that goes with it, and the record of it.
 
+use std::io;
+
 use super::{
     RuleArgs, ToolArgs,
     apply::{self, ChangeError, ChangeSummary},
     from_config::{check_sockets, desired_rules, read_members},
-    guards,
+    guards, hosts,
     networks::Family,
     others::Others,
     preserve, proof,
@@ -54,6 +56,9 @@ pub(super) fn apply(args: &RuleArgs, warnings: &mut Vec<String>) -> Result<Strin
     let report = test(&record, warnings);
     if last.is_none() && report.calls() == Some(OutboundFate::Blocked) {
         record.output_filter = OutputFilter::Blocking;
+    } else if output_filter == OutputFilter::Blind {
+        // The kernel may be another one now.
+        record.output_filter = OutputFilter::Compatible;
     }
     record.follow(&report);
     if is_recorded && record.output_filter != output_filter {
@@ -98,9 +103,13 @@ fn restore_last_boot(args: &RuleArgs, warnings: &mut Vec<String>) {
 /// # Errors
 /// If the redirection cannot be changed. It works without the other rules, and so the sidecar must be able to start.
 pub(super) fn rules(record: &mut Record, warnings: &mut Vec<String>) -> Result<ChangeSummary, ChangeError> {
+    show_hosts(record, warnings);
     let (desired, tool) = (&record.rules, &mut record.args.tool);
     withdraw_all_destinations(desired, warnings);
     let summary = apply::apply(desired, tool.tool(), tool.ipv6())?;
+    if desired.members_beside_hosts.is_none() {
+        warnings.extend(hosts::remove().err().as_ref().map(hosts_warning));
+    }
     let nft = summary.backend == Some(FirewallBackend::Nft);
     *tool = ToolArgs { nft, no_nft: !nft, ipv6: false, no_ipv6: !summary.families.contains(&Family::V6) };
     warnings
@@ -122,6 +131,17 @@ pub(super) fn rules(record: &mut Record, warnings: &mut Vec<String>) -> Result<C
     warnings.extend(changed.err().as_ref().map(preserve_warning));
     warnings.extend(tailscale::exempt_loopback(true).err().as_ref().map(tailscale_warning));
     Ok(summary)
+}
+
+/// Calls to other hosts are captured only once the firewall can see their destinations. If they are captured already, they stay so:
+/// a list of hosts must not end because of a failure.
+fn show_hosts(record: &mut Record, warnings: &mut Vec<String>) {
+    let Err(error) = hosts::restore(&record.rules) else { return };
+    warnings.push(hosts_warning(&error));
+    if Record::last(&record.args).is_none_or(|last| last.rules.members.is_some()) {
+        record.rules.members = record.rules.members_beside_hosts.take();
+        record.output_filter = OutputFilter::Blind;
+    }
 }
 
 /// The record must never claim more than the kernel captures, even if this process is killed. So it narrows first, and widens last.
@@ -159,6 +179,8 @@ pub(super) fn remove(tool: &ToolArgs, warnings: &mut Vec<String>) -> Result<bool
     warnings.extend(guards::remove_except(kept.as_slice()).err().as_ref().map(guard_warning));
     if summary.ipv6_kept {
         warnings.push("IPv6 is still redirected because of --no-ipv6".to_owned());
+    } else {
+        warnings.extend(hosts::remove().err().as_ref().map(hosts_warning));
     }
     warnings.extend(open_connections_warning(&summary));
     let mut has_removed = summary.was_redirecting;
@@ -174,6 +196,12 @@ pub(super) fn remove(tool: &ToolArgs, warnings: &mut Vec<String>) -> Result<bool
 
 pub(super) fn guard_warning(error: &ToolError) -> String {
     format!("cannot change the rules that stop untracked connections and the calls of containers: {error}")
+}
+
+pub(super) fn hosts_warning(error: &io::Error) -> String {
+    format!(
+        "cannot change the table that shows your outbound rules the destinations of calls outside the mesh: {error}"
+    )
 }
 
 fn tailscale_warning(error: &ToolError) -> String {

@@ -12,6 +12,7 @@ mod events;
 mod extra;
 mod from_config;
 mod guards;
+mod hosts;
 mod install;
 pub mod listing;
 mod networks;
@@ -31,7 +32,6 @@ mod status;
 mod tailscale;
 mod tools;
 pub mod units;
-mod user_rules;
 mod users;
 mod watch;
 
@@ -218,6 +218,11 @@ fn run(command: &IptablesCommand, warnings: &mut Vec<String>) -> Result<(String,
         IptablesCommand::Print(args) => {
             let desired = desired_rules(args, warnings)?;
             let ipv6 = args.tool.ipv6() != Ipv6::Never;
+            if desired.members_beside_hosts.is_some() {
+                warnings.push(
+                    "only `apply` writes the table that keeps your outbound rules in force beside a list of hosts".to_owned(),
+                );
+            }
             if args.tool.nft { apply::nft_script(&desired, ipv6) } else { iptables_script(&desired, ipv6) }
         }
         IptablesCommand::Apply(args) => install::apply(args, warnings)?,

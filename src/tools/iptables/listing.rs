@@ -7,7 +7,6 @@ pub fn read(text: &str) -> Vec<String> {
     let others = Others(text.to_owned());
     others.suspect(&others.untracked_ports());
     others.may_filter_by_user();
-    super::user_rules::are_bypassed(&others, 15001);
     others.fingerprint();
     extra::labels(text).for_each(drop);
     let saved = FirewallRules::saved(text);

@@ -1,5 +1,5 @@
 //! Reads the rules of the machine's other programs. They say when a test is due, which ports deserve one, and what may have caused
-//! its result. Only user_rules.rs decides by them (ADR 0095).
+//! its result. Nothing is decided by them (ADR 0095).
 
 use std::{
     collections::BTreeSet,

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, fmt::Write as _, io, net::IpAddr, time::Duratio
 
 use self::attempt::Plan;
 use super::{
-    ToolArgs,
+    ToolArgs, hosts,
     networks::Network,
     others::Others,
     preserve, record,
@@ -98,13 +98,8 @@ pub(super) fn forget() -> io::Result<()> {
 /// A warning of what no test can find, because it is made as one user.
 pub(super) fn caveat(rules: &RedirectRules, others: &Others) -> Option<String> {
     let listener = rules.outbound?;
-    if rules.bypasses_user_rules == Some(true) {
-        return Some(format!(
-            "the list of allowed hosts is not enforced, because it would bypass the firewall's rules for single users; add a rule that \
-             says who may connect to port {listener} of loopback"
-        ));
-    }
-    (rules.members.is_none() && others.may_filter_by_user()).then(|| format!(
+    let are_hosts_shown = rules.members_beside_hosts.is_some() && hosts::is_installed(rules);
+    (rules.members.is_none() && !are_hosts_shown && others.may_filter_by_user()).then(|| format!(
         "the firewall has rules for single users; they see captured calls go to port {listener} of loopback, so those for \
          destinations may no longer apply"
     ))

@@ -66,6 +66,7 @@ impl Record {
     /// end because a test has failed.
     pub(super) fn follow(&mut self, report: &Report) {
         match report.calls() {
+            _ if self.output_filter == OutputFilter::Blind => {}
             Some(OutboundFate::Blocked) if self.rules.members.is_some() => {
                 self.output_filter = OutputFilter::Blocking;
             }
@@ -89,7 +90,6 @@ impl Record {
             open_ports: self.rules.open_ports(),
             container_stopped_at: self.container_stopped_at,
             stopped_addresses: self.stopped_addresses.clone(),
-            bypasses_user_rules: self.rules.bypasses_user_rules == Some(true),
         };
         let content = serde_json::to_vec(&RecordFile { applied, record: self })?;
         publish(&capture::applied_file(), &content)?;

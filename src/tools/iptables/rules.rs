@@ -54,8 +54,8 @@ pub(super) struct RedirectRules {
     pub(super) request_file: Option<PathBuf>,
     /// Whether the configuration file has a list of allowed hosts.
     pub(super) has_host_list: bool,
-    /// Whether a list would bypass the machine's rules for single users; `None` without a list, or if that is to be read again.
-    pub(super) bypasses_user_rules: Option<bool>,
+    /// The members, if all destinations are redirected although the configuration asks only for them; see hosts.rs.
+    pub(super) members_beside_hosts: Option<BTreeSet<IpAddr>>,
     /// Whether the sidecar's DNS server gives out virtual addresses.
     pub(super) has_virtual_addresses: bool,
     /// IP version of the inbound listener, if it accepts only one.
@@ -404,19 +404,28 @@ impl RedirectRules {
 
     /// Returns the script for nft that leads here from `before`, if only the members differ.
     pub(super) fn nft_change_of_members(&self, before: &Self) -> Option<String> {
-        let (old, new) = before.members.as_ref().zip(self.members.as_ref())?;
         let mut script = String::new();
-        for family in Family::ALL {
-            for (verb, addresses) in [("add", new.difference(old)), ("delete", old.difference(new))] {
-                let command =
-                    |elements| format!("{verb} element inet {TABLE} {} {elements}\n", set_name(family));
-                script.extend(elements(addresses, family).map(command));
+        if let Some((old, new)) = before.members.as_ref().zip(self.members.as_ref()) {
+            for family in Family::ALL {
+                for (verb, addresses) in [("add", new.difference(old)), ("delete", old.difference(new))] {
+                    let command =
+                        |elements| format!("{verb} element inet {TABLE} {} {elements}\n", set_name(family));
+                    script.extend(elements(addresses, family).map(command));
+                }
             }
         }
-        let (members, strict_members) = (before.members.clone(), before.strict_members.clone());
-        let (other_bridges, bypasses_user_rules) = (before.other_bridges.clone(), before.bypasses_user_rules);
-        (*before == Self { members, strict_members, other_bridges, bypasses_user_rules, ..self.clone() })
-            .then_some(script)
+        (before.without_members() == self.without_members()).then_some(script)
+    }
+
+    fn without_members(&self) -> Self {
+        let emptied = |members: &Option<BTreeSet<IpAddr>>| members.as_ref().map(|_| BTreeSet::new());
+        Self {
+            members: emptied(&self.members),
+            members_beside_hosts: emptied(&self.members_beside_hosts),
+            strict_members: BTreeMap::new(),
+            other_bridges: Vec::new(),
+            ..self.clone()
+        }
     }
 }
 

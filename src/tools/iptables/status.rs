@@ -7,7 +7,7 @@ use super::{
     apply::{ChangeError, Ipv6, find_installed, is_ipv6_used},
     change::FirewallRules,
     from_config::{desired_rules, format_users, sidecar_users},
-    guards,
+    guards, hosts,
     networks::Family,
     others::Others,
     parse::ParsedRules,
@@ -67,6 +67,9 @@ pub(super) fn status(args: &StatusArgs, warnings: &mut Vec<String>) -> Result<(S
     let report = test(&wanted, &versions);
     let users: Vec<User> = sidecar_users(&wanted, &Sockets::read()).collect();
     let mut problems: Vec<String> = versions.iter().filter_map(|version| version.problem.clone()).collect();
+    if !hosts::is_installed(&wanted) {
+        problems.push("your outbound rules do not see the destinations of calls outside the mesh".to_owned());
+    }
     let mut fix = "run `outrigger iptables apply` with the same flags".to_owned();
     if let Some(user) = users.iter().find(|user| !wanted.users.contains(user)) {
         problems

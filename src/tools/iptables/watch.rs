@@ -15,7 +15,7 @@ use std::{
 use super::{
     apply::ChangeError,
     events::Events,
-    from_config, guards, install,
+    from_config, guards, hosts, install,
     networks::Family,
     preserve, proof,
     record::{self, Record},
@@ -118,7 +118,7 @@ fn round(
         if !new.is_empty() {
             (record.container_stopped_at, record.stopped_addresses) = (Some(clock::wall_ms() / 1000), new);
         }
-        (*stopped, record.rules.bypasses_user_rules) = (counts, None);
+        *stopped = counts;
     }
     record.rules.request_file.iter().for_each(|file| events.watch(file));
     from_config::read_members(&mut record.rules, record.output_filter, warnings);
@@ -129,6 +129,7 @@ fn round(
         has_changed |= restore(&mut record, warnings)?;
     }
     if checks || has_changed {
+        warnings.extend(hosts::restore(&record.rules).err().as_ref().map(install::hosts_warning));
         warnings.extend(
             guards::restore(&record.rules, &record.args.tool).err().as_ref().map(install::guard_warning),
         );

@@ -345,8 +345,12 @@ fn lacks_key(finding: &Finding<'_>) -> bool {
 fn limits_capture(finding: &Finding<'_>) -> bool {
     matches!(
         finding.fact,
-        Fact::Capture(CaptureGap::AllRules | CaptureGap::Members | CaptureGap::OutboundRule(_))
-            | Fact::Tested(outrigger_net::capture::report::Fault::Blocked)
+        Fact::Capture(
+            CaptureGap::AllRules
+                | CaptureGap::Members
+                | CaptureGap::Destinations
+                | CaptureGap::OutboundRule(_)
+        ) | Fact::Tested(outrigger_net::capture::report::Fault::Blocked)
     )
 }
 

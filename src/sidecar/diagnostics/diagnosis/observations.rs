@@ -291,6 +291,8 @@ pub(crate) enum CaptureGap {
     Members,
     /// The hosts outside the mesh, although there is a list of allowed ones.
     Hosts,
+    /// The rules that let the machine's own firewall see where the calls to those hosts go.
+    Destinations,
     /// A rule of the machine's own firewall for the outbound listener at this port. Only from release 0.5.
     OutboundRule(u16),
     Capability,

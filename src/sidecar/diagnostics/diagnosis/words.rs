@@ -279,6 +279,9 @@ fn capture(gap: CaptureGap) -> String {
             "the list of allowed hosts is not enforced: calls to hosts outside the mesh are not redirected"
                 .to_owned()
         }
+        CaptureGap::Destinations => "the kernel refuses the rules that show this machine's firewall the destinations of captured \
+            calls: a list of allowed hosts would bypass its outbound rules"
+            .to_owned(),
         CaptureGap::OutboundRule(port) => format!(
             "this machine's firewall has outbound rules for single users, but none for port {port} of loopback, where captured calls \
              go: a list of allowed hosts would bypass them"

@@ -1,8 +1,8 @@
 """The rules that a machine had before capture mean what they meant: closed ports, outbound rules, Tailscale and Cilium."""
 
-from tools.capture_guide import CONFIG
+from tools.capture_guide import CONFIG, add_service
 from tools.coexistence.matrix import prepare, start
-from tools.coexistence.site import APP, OTHER, OUTSIDE, UNMESHED, WEB, Site
+from tools.coexistence.site import APP, CURL, OTHER, OUTSIDE, UNMESHED, WEB, Site
 
 # What tailscaled writes for a node with this address. It puts its chain first at each start.
 TAILSCALE = """iptables -D INPUT -j ts-input || true; iptables -F ts-input || iptables -N ts-input
@@ -14,6 +14,16 @@ iptables -I INPUT -j ts-input"""
 TAILSCALE_ROUTES = """ip rule add priority 5210 fwmark 0x80000/0xff0000 table main
 ip rule add priority 5250 fwmark 0x80000/0xff0000 unreachable
 ip rule add priority 5270 table 52; ip route add 100.64.0.0/24 dev tailscale0 table 52; ip route delete 100.64.0.0/24"""
+# One user is kept from two ports, and another one from two networks, late and in a chain of its own.
+USER_RULES = """for tool in iptables ip6tables; do
+    $tool -A OUTPUT -o lo -j ACCEPT; $tool -A OUTPUT -p tcp --dport 443:444 -m owner --uid-owner nobody -j REJECT --reject-with tcp-reset
+done
+nft -f - <<END
+table inet mine {
+  chain confined { ip daddr 10.0.0.0/24 reject; ip6 daddr fd00::/64 reject; }
+  chain late { type filter hook output priority 500; meta skuid games meta l4proto tcp jump confined; }
+}
+END"""
 # The marks of Cilium's proxy, the one that Podman masquerades, and the two of kube-proxy.
 MARKS = """ip link add cilium_host up type veth peer name cilium_net; ip link set cilium_net up
 ip rule add priority 9 fwmark 0x200/0xf00 table 2004; ip route add local default dev lo table 2004
@@ -98,35 +108,58 @@ def outbound_rules() -> None:
         site.soon(lambda: "port 15001" not in shop.status(), "the warning ends", shop.status)
 
 
-def user_rules() -> None:
-    with Site("rules for single users") as site:
-        shop, allowed = site.shop, f"{OUTSIDE}:443"
+def user_rules(options: str = "") -> None:
+    with Site(f"rules for single users {options}".strip()) as site:
+        shop, allowed = site.shop, (f"{OUTSIDE}:443", "[fd00::1]:444")
+        site.outside.run("ip address add fd00::1/64 dev lan nodad")
+        shop.run("ip address add fd00::3/64 dev lan nodad")
         site.outside.serve(443)
+        add_service(site.outside, "ipv6", "echo_app --workers=1 --listen=[fd00::1]:444")
         shop.serve(8080)
-        site.join()
+        site.join(options)
         site.reaches(site.web, APP)
-        reject = "iptables -A OUTPUT -p tcp --dport 443 -m owner --uid-owner nobody -j REJECT"
-        shop.run(reject)
-        with site.repeating(lambda: not shop.gets(allowed, "nobody"), "a rejected user does not get out"):
-            check_unchecked_hosts(site)
-            site.soon(lambda: "single users" in shop.status() and "port 15001" in shop.status(), "the status says why", shop.status)
-            said = shop.run(f"outrigger iptables apply -c {CONFIG} --uid outrigger")
-            site.check("is not enforced" in said, "so does `apply`", said)
-            site.reaches(shop, allowed)
-            site.step = "with a rule for port 15001"
-            shop.run(reject.replace("443", "15001"))
-            site.soon(lambda: not shop.gets(UNMESHED) and "port 15001" not in shop.status(), "the list is enforced", shop.status)
-            site.check(shop.gets(allowed, "daemon"), "another user gets out")
+        site.reaches(shop, *allowed)
+        shop.run(USER_RULES)
+
+        def are_rejected() -> bool:
+            # 7 is a refusal, and not a timeout.
+            return all(shop.attempt(f"setpriv --reuid {user} {CURL} --max-time 5 {host}").returncode == 7
+                       for user in ("nobody", "games") for host in allowed)
+
+        with site.repeating(are_rejected, "the rejected users do not get out"):
+            is_applied, said = set_hosts(site, 20)
+            site.check(is_applied and not shop.gets(UNMESHED), "the list is enforced beside the rules", said)
+            site.check(all(shop.gets(host, "daemon") for host in allowed), "another user gets out")
+            site.check(shop.gets(f"{WEB}:8080", "games") and shop.gets("web.mesh", "games"), "calls to members stay as they were")
+            shop.run(f"outrigger iptables apply -c {CONFIG} --uid outrigger {options}; systemctl restart outrigger-interfaces")
+            site.check(shop.succeeds(f"outrigger iptables status -c {CONFIG} --uid outrigger {options}"), "the rules are complete")
+            shop.run("(echo delete table inet outrigger_hosts; nft list table inet outrigger_hosts) | nft --check -f -")
         site.step = "when the rules come after the list, as in a boot"
-        shop.run("iptables -F OUTPUT")
-        site.soon(lambda: shop.gets(allowed, "nobody") and not shop.gets(UNMESHED), "the list is enforced without them")
-        shop.run(reject)
-        site.soon(lambda: not shop.gets(allowed, "nobody"), "they hold again")
+        shop.run("iptables -F OUTPUT; ip6tables -F OUTPUT; nft delete table inet mine")
+        site.check(shop.gets(allowed[0], "nobody") and not shop.gets(UNMESHED), "the list is enforced without them")
+        shop.run(USER_RULES)
+        site.check(are_rejected(), "they hold at once")
+        shop.run("nft flush table inet outrigger_hosts")
+        site.soon(are_rejected, "and again after a flush")
+        site.step = "without the list"
+        site.web.run("outrigger policies unset shop egress --wait 20s")
+        site.soon(lambda: "outrigger_hosts" not in shop.run("nft list tables"), "the table is removed")
+        site.step = "when the kernel refuses the table"
+        shop.run("nft 'add table inet outrigger_hosts; add chain inet outrigger_hosts redirect_again'")
+        with site.repeating(are_rejected, "the rejected users do not get out"):
+            check_unchecked_hosts(site)
+            site.soon(lambda: "listeners.capture: all" in shop.status(), "the status names the setting", shop.status)
+            shop.run(f"outrigger iptables apply -c {CONFIG} --uid outrigger {options}")
+            site.soon(lambda: not shop.gets(UNMESHED) and "hosts-unchecked" not in shop.status(), "`apply` tries again", shop.status)
+
+
+def user_rules_with_iptables() -> None:
+    user_rules("--no-nft")
 
 
 def set_hosts(site: Site, seconds: int) -> tuple[bool, str]:
     """Gives `shop` a list of hosts. Returns whether the command reports it as applied, and its output."""
-    done = site.web.attempt(f"outrigger policies set shop 'egress.hosts=[\"{OUTSIDE}:443\"]' --wait {seconds}s")
+    done = site.web.attempt(f"outrigger policies set shop 'egress.hosts=[\"{OUTSIDE}:443\", \"[fd00::1]:444\"]' --wait {seconds}s")
     return done.returncode == 0 and "shop-1" not in done.stdout, done.stdout
 
 
@@ -160,4 +193,4 @@ def hosts() -> None:
         site.misses(shop, UNMESHED)
 
 
-CASES = [permissive, tailscale, marks, outbound_rules, user_rules, hosts]
+CASES = [permissive, tailscale, marks, outbound_rules, user_rules, user_rules_with_iptables, hosts]

@@ -109,6 +109,11 @@ a list of hosts beside outbound rules of the machine:
   is: warning capture-incomplete | so hosts-unchecked
   says: [port 15001]
 
+a list of hosts where the firewall cannot see destinations:
+  seen: { process: { capture_gap: destinations }, hosts: { is_captured: true, is_pending: true } }
+  is: warning capture-incomplete | so hosts-unchecked
+  says: [outbound rules, "listeners.capture: all"]
+
 a port that a test has reached:
   seen: { process: { capture_faults: [{ open: [8080] }] } }
   is: error capture-missing

@@ -146,8 +146,11 @@ fn capture(gap: CaptureGap) -> Option<String> {
     const WATCH: &str = "`outrigger iptables watch` must run: `systemctl restart outrigger-interfaces`; if this stays, read the \
         log of that unit, and check that the sidecar can write to `mesh.data_dir`";
     match gap {
-        CaptureGap::SameUser => Some("give its container another `runAsUser` than 1337".to_owned()),
+        CaptureGap::SameUser => Some("give its container another `runAsUser`".to_owned()),
         CaptureGap::Members | CaptureGap::Hosts => Some(WATCH.to_owned()),
+        CaptureGap::Destinations => Some(
+            "set `listeners.capture: all` if no outbound rule of the firewall tells users apart".to_owned(),
+        ),
         CaptureGap::OutboundRule(port) => Some(format!(
             "add a rule that says who may connect there, and so reach every host on the list, such as \
              `iptables -I OUTPUT -p tcp --dport {port} -m owner --uid-owner USER -j REJECT`"

@@ -255,8 +255,8 @@ impl Conditions {
         if capture.lacks_members_since.is_some_and(|since| clock::now().since(since) > CAPTURE_DELAY) {
             return Some(CaptureGap::Members);
         }
-        if let Some(listener) = listeners.outbound.as_ref().filter(|_| capture.bypasses_user_rules) {
-            return Some(CaptureGap::OutboundRule(listener.address.port()));
+        if capture.holds_hosts_back {
+            return Some(CaptureGap::Destinations);
         }
         if !listeners.preserve_source {
             return None;
