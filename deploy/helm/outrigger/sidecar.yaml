@@ -17,7 +17,7 @@ preserveSource: [/usr/lib/outrigger/setpriv, "--inh-caps=+net_raw", "--ambient-c
 # Absent without capture. With the agent of the node it is absent too, and the sidecar gets its options in `--ask-node`.
 rules:
   name: outrigger-rules
-  args: [iptables, apply, "--redirect-ssh", "--redirect-dns"]
+  args: [iptables, apply, "--uid=53719", "--redirect-ssh", "--redirect-dns"]
   securityContext:
     runAsUser: 0
     runAsGroup: 0
@@ -63,7 +63,8 @@ sidecar:
     preStop:
       exec: { command: [/usr/bin/outrigger, drain] }
   securityContext:
-    runAsUser: 1337
+    # The calls of this user are not captured, and admission cannot see the user of an image. So it is one that no image has.
+    runAsUser: 53719
     runAsGroup: 1337
     runAsNonRoot: true
     readOnlyRootFilesystem: true

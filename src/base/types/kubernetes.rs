@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 pub const SERVICES_PREFIX: &str = "outrigger/kubernetes/services/";
 /// Prefix of the accounts whose pods may use the keys of applications; `ACCOUNT.NAMESPACE` follows, and any value will do.
 pub const WRITERS_PREFIX: &str = "outrigger/kubernetes/writers/";
+/// The user of an injected sidecar, as in the chart's sidecar.yaml. Its calls are not captured, so it is one that no image has.
+pub const SIDECAR_USER: u32 = 53_719;
 /// Takes the place of the namespace in the keys of the table that describe nodes. No namespace has a `_`.
 pub const NODES: &str = "_nodes";
 /// The same for the keys that describe the networks of ClusterIPs.

@@ -1,6 +1,7 @@
 //! Why a pod cannot be injected, each with its remedy. The admission policy of the chart has the same checks.
 
 use crate::{node::Node, ports, resources};
+use outrigger_types::kubernetes::SIDECAR_USER;
 
 /// Annotations with ports that bypass the sidecar, and their options of `outrigger iptables`.
 pub(crate) const SKIPPED_PORTS: [(&str, &str); 2] =
@@ -90,11 +91,12 @@ pub(crate) fn of_annotations(annotations: &Node) -> Vec<String> {
 /// The firewall recognises the sidecar by its user.
 pub(crate) fn of_capture(pod: &Node) -> Vec<String> {
     let user = |owner: &Node| owner["securityContext"]["runAsUser"].as_number::<u32>();
-    let clashing = containers(pod).filter(|container| user(container).or(user(&pod["spec"])) == Some(1337));
+    let clashing =
+        containers(pod).filter(|container| user(container).or(user(&pod["spec"])) == Some(SIDECAR_USER));
     let problem = |container: &Node| {
         let name = container["name"].as_str();
         format!(
-            "container `{name}` runs as user 1337, whose connections bypass the sidecar: choose another `runAsUser`"
+            "container `{name}` runs as user {SIDECAR_USER}, whose connections bypass the sidecar: choose another `runAsUser`"
         )
     };
     clashing.map(problem).collect()

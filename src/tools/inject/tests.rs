@@ -364,11 +364,16 @@ fn probes_and_hooks_of_the_pod_go_to_the_sidecar() {
         json!([
             "iptables",
             "apply",
+            &format!("--uid={}", outrigger_types::kubernetes::SIDECAR_USER),
             "--redirect-ssh",
             "--redirect-dns",
             "--skip-inbound=9090,9100-9110",
             "--skip-outbound=5432"
         ])
+    );
+    assert_eq!(
+        sidecar["securityContext"]["runAsUser"].as_number(),
+        Some(outrigger_types::kubernetes::SIDECAR_USER)
     );
     let list = sidecar["env"].named("OUTRIGGER_PROBES")["value"].as_str();
     assert!(!list.contains('$'));

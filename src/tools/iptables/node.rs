@@ -15,6 +15,7 @@ use socket2::SockAddr;
 
 pub use self::ask::Asker;
 use super::ports::Ports;
+use outrigger_types::kubernetes::SIDECAR_USER;
 
 /// The name of a process that waits for its rules. The kernel keeps 15 bytes.
 const ASKING: &std::ffi::CStr = c"outrigger-asks";
@@ -47,6 +48,7 @@ impl FromStr for Request {
         for option in &options {
             match option.split_once('=').unwrap_or((option, "")) {
                 ("--redirect-ssh" | "--redirect-dns" | "--preserve-source", "") => {}
+                ("--uid", user) if user == SIDECAR_USER.to_string() => {}
                 (name @ ("--skip-inbound" | "--skip-outbound" | "--mesh-port"), ports) => {
                     ports.parse::<Ports>().map_err(|error| format!("{name}: {error}"))?;
                 }
@@ -70,7 +72,7 @@ mod tests {
 
     #[test]
     fn a_pod_can_ask_for_what_an_init_container_would_do() {
-        let options = "--redirect-ssh --redirect-dns --skip-inbound=1,9000-9010 --skip-outbound=5432 --preserve-source --mesh-port=7946";
+        let options = "--uid=53719 --redirect-ssh --redirect-dns --skip-inbound=1,9000-9010 --skip-outbound=5432 --preserve-source --mesh-port=7946";
         let request: Request = format!("shop/web-0 {options}").parse().unwrap();
         assert_eq!((&*request.pod, &*request.options.join(" ")), ("shop/web-0", options));
     }
@@ -81,6 +83,7 @@ mod tests {
             "--config=/etc/shadow",
             "-c/etc/shadow",
             "--uid=0",
+            "--uid=53719,1000",
             "--no-ipv6",
             "--skip-networks=0.0.0.0/0",
             "--skip-inbound --config=a",

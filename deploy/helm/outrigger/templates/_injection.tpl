@@ -116,8 +116,8 @@ object.spec.?initContainers.orValue([]).exists(c, c.name == 'outrigger'
         .map(p, 'container `' + string(c.name) + '` has a port of the sidecar, ' + string(p.containerPort) + ': choose another port'))
       .filter(texts, size(texts) > 0).map(texts, texts[0])
     + variables.containers.filter(c, variables.captures
-        && c.?securityContext.?runAsUser.or(object.spec.?securityContext.?runAsUser).orValue(0) == 1337)
-      .map(c, 'container `' + string(c.name) + '` runs as user 1337, whose connections bypass the sidecar: choose another `runAsUser`')
+        && c.?securityContext.?runAsUser.or(object.spec.?securityContext.?runAsUser).orValue(0) == 53719)
+      .map(c, 'container `' + string(c.name) + '` runs as user 53719, whose connections bypass the sidecar: choose another `runAsUser`')
     + ['outrigger.dev/skip-inbound', 'outrigger.dev/skip-outbound'].filter(key, key in variables.annotations
         && !string(variables.annotations[key]).replace(' ', '').split(',').all(range,
           range.matches('^[0-9]{1,5}(-[0-9]{1,5})?$') && range.split('-').map(port, int(port)).isSorted()

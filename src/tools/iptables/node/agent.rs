@@ -29,6 +29,7 @@ use super::{
 };
 use outrigger_console::{failure::Failure, output::note};
 use outrigger_rt::clock;
+use outrigger_types::kubernetes::SIDECAR_USER;
 
 /// Runs until the process is stopped, or returns why it cannot work.
 #[expect(clippy::disallowed_methods, reason = "the scope owns the threads")]
@@ -85,7 +86,7 @@ fn serve(pid: u32, pod: Namespace) -> io::Result<String> {
     let is_sidecar = is_sidecar_user(peer.pid.as_raw_nonzero().get(), peer.uid.as_raw());
     let request = match is_sidecar {
         true => line.parse::<Request>(),
-        false => Err("only user 1337, that of the sidecar, may ask".to_owned()),
+        false => Err(format!("only user {SIDECAR_USER}, that of the sidecar, may ask")),
     };
     // The name is read by itself, because an option may be invalid.
     let name = match line.split(' ').next().filter(|_| is_sidecar).map(str::parse::<Request>) {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::ASKING;
-use outrigger_types::Mono;
+use outrigger_types::{Mono, kubernetes::SIDECAR_USER};
 
 /// A network namespace, by its inode. The kernel reuses these numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,8 +70,6 @@ fn user_in_pod(map: &str, uid: u32) -> Option<u32> {
     })
 }
 
-/// The default of `--uid`. Admission rejects an application with this user.
-const SIDECAR_USER: u32 = 1337;
 /// Between two looks at all processes, and how long a new one gets every look.
 const FULL_LOOK: Duration = Duration::from_secs(5);
 

@@ -19,7 +19,7 @@ from tools.kubernetes.site import (GATEWAY, SERVERS, allow, apply, attempt, comm
 
 AGENTS = "outrigger-nodes"
 SPACE = "locked"
-REDIS, SAME_USER = "localhost/redis:1", "localhost/same-user:1"
+REDIS, SIDECAR_USER = "localhost/redis:1", "53719"
 HUNDRED = 100
 # What a compromised application would send to open its pod. It listens as the sidecar does, and prints the answer.
 IMPOSTOR = """import socket
@@ -115,7 +115,7 @@ def restricted_namespace() -> None:
         expect("outside/plain", url, "4|closed|error (Connection|Remote|Timeout)", f"a pod without a sidecar does not reach {url}", 1)
     check("cmdstat_echo" not in execute(f"{SPACE}/cache", "redis-cli", "INFO", "commandstats"), "  and Redis has seen nothing of it")
     said = execute(f"{SPACE}/next", "python3", "-c", IMPOSTOR)
-    check(said.startswith("failed") and "1337" in said, "an application cannot ask for other rules", said)
+    check(said.startswith("failed") and SIDECAR_USER in said, "an application cannot ask for other rules", said)
     expect("outside/plain", f"http://{addresses['next']}:8080/", "4|error", "  and its pod stays closed", 1)
     agent = pods(AGENTS)[0]
     check(not agent["spec"].get("volumes"), "the agent has no token, and no file of the node", agent["spec"])
@@ -150,16 +150,20 @@ def same_rules() -> None:
 
 
 def user_of_an_image() -> None:
+    """Admission cannot see it. 1337 is that of Outrigger's image and of Istio's."""
     locked_shop()
-    nodes.load_image(images.write(site.folder(), SAME_USER, images.busybox(), [], "1337"))
-    one = pod("same", "other", image=SAME_USER, command=["httpd", "-f", "-p", "8080"], readinessProbe=None)
-    for holder in (one["spec"], *one["spec"]["containers"]):
-        holder.get("securityContext", {}).pop("runAsUser", None)
-    apply(SPACE, one)
-    ready(SPACE, "same")
-    site.status_says(f"{SPACE}/same", "runs as the sidecar's user", "the status names an image with the sidecar's user", 90)
-    check("capture-missing" not in (said := site.status_of(f"{SPACE}/web")), "  and not another pod", said)
-    kubectl(f"delete -n {SPACE} pod/same --wait=false --grace-period=1")
+    for name, user in (("usual", "1337:1337"), ("same", SIDECAR_USER)):
+        nodes.load_image(images.write(site.folder(), f"localhost/{name}-user:1", images.busybox(), [], user))
+        one = pod(name, "web", image=f"localhost/{name}-user:1", command=["httpd", "-f", "-p", "8080"], readinessProbe=None)
+        one["spec"]["containers"][0]["securityContext"].pop("runAsUser")
+        apply(SPACE, one)
+        ready(SPACE, name)
+    with site.plaintext() as seen:
+        said = execute(f"{SPACE}/usual", "sh", "-c", f"id -u; wget -qO- --header 'x-mark: {MARK}' http://api/")
+    check(said.startswith("1337") and "api/" in said and not seen, "the calls of an image with user 1337 are captured", (said, seen[:3]))
+    site.status_says(f"{SPACE}/same", "runs as the sidecar's user", "the status names an image that was given the sidecar's user", 90)
+    check("capture-missing" not in (said := site.status_of(f"{SPACE}/usual")), "  and not the other one", said)
+    kubectl(f"delete -n {SPACE} pod/usual pod/same --wait=false --grace-period=1")
 
 
 def state_of(one: Json, container: str) -> Json:
