@@ -20,7 +20,7 @@ use outrigger_net::{
 const TABLE: &str = "outrigger_hosts";
 /// Right after NAT, and after all chains of other programs.
 const SHOW_PRIORITY: i32 = -99;
-const REDIRECT_PRIORITY: i32 = 1 << 30;
+const REDIRECT_PRIORITY: i32 = i32::MAX;
 
 // From linux/netfilter/nf_tables.h.
 const META_IP_VERSION: u32 = 15;

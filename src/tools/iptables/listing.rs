@@ -7,6 +7,7 @@ pub fn read(text: &str) -> Vec<String> {
     let others = Others(text.to_owned());
     others.suspect(&others.untracked_ports());
     others.may_filter_by_user();
+    others.may_skip_users();
     others.fingerprint();
     extra::labels(text).for_each(drop);
     let saved = FirewallRules::saved(text);

@@ -51,9 +51,15 @@ impl Others {
 
     /// Whether some rule may keep a user or a program from a destination.
     pub(super) fn may_filter_by_user(&self) -> bool {
-        self.foreign().any(|rule| {
-            ["--uid-owner", "--gid-owner", "skuid", "skgid"].iter().any(|word| rule.contains(word))
-        })
+        self.foreign().any(names_user)
+    }
+
+    /// Whether such a rule may miss a redirected call even if it sees its destination: it redirects, or a rule asks for that state.
+    pub(super) fn may_skip_users(&self) -> bool {
+        let has = |rule: &str, words: &[&str]| words.iter().any(|word| rule.to_lowercase().contains(word));
+        let is_for_state = |rule: &str| has(rule, &["dnat"]) && has(rule, &["accept"]);
+        self.foreign().any(|rule| names_user(rule) && has(rule, &["redirect", "dnat"]))
+            || self.may_filter_by_user() && self.foreign().any(is_for_state)
     }
 
     fn untracking(&self) -> impl Iterator<Item = &str> {
@@ -75,6 +81,10 @@ impl Others {
             !in_own_table && !in_own_chain && !is_own(line)
         })
     }
+}
+
+fn names_user(rule: &str) -> bool {
+    ["--uid-owner", "--gid-owner", "skuid", "skgid"].iter().any(|word| rule.contains(word))
 }
 
 /// The numbers after the first mention of a port.
@@ -99,6 +109,19 @@ mod tests {
         assert_eq!(others.untracked_ports(), [80, 443, 8080].into());
         assert_eq!(others.suspect(&[8080].into()).unwrap(), "tcp dport 8080 notrack");
         assert!(!others.may_filter_by_user());
+    }
+
+    #[test]
+    fn a_rule_for_a_user_is_suspected_only_beside_nat() {
+        let user = "-A OUTPUT -m owner --uid-owner 7 -j";
+        let state = "-A OUTPUT -m conntrack --ctstate DNAT -j ACCEPT";
+        let rules = [
+            format!("{user} DROP"),
+            state.to_owned(),
+            format!("{user} REDIRECT"),
+            format!("{state}\n{user} DROP"),
+        ];
+        assert_eq!(rules.map(|rules| Others(rules).may_skip_users()), [false, false, true, true]);
     }
 
     #[test]

@@ -98,8 +98,12 @@ pub(super) fn forget() -> io::Result<()> {
 /// A warning of what no test can find, because it is made as one user.
 pub(super) fn caveat(rules: &RedirectRules, others: &Others) -> Option<String> {
     let listener = rules.outbound?;
-    let are_hosts_shown = rules.members_beside_hosts.is_some() && hosts::is_installed(rules);
-    (rules.members.is_none() && !are_hosts_shown && others.may_filter_by_user()).then(|| format!(
+    if rules.members_beside_hosts.is_some() && hosts::is_installed(rules) {
+        let text = "the list of allowed hosts redirects all calls, so rules for single users do not apply if they redirect, too, or \
+                    if an earlier outbound rule accepts the state DNAT";
+        return others.may_skip_users().then(|| text.to_owned());
+    }
+    (rules.members.is_none() && others.may_filter_by_user()).then(|| format!(
         "the firewall has rules for single users; they see captured calls go to port {listener} of loopback, so those for \
          destinations may no longer apply"
     ))
