@@ -58,14 +58,14 @@ where
     F: Future<Output = Response<B>> + Unpin,
     B: SentBody,
 {
-    let shared = Rc::new(Shared {
-        state: Rc::clone(io.state()),
-        case: settings.header_case,
-        is_uploading: Cell::new(false),
-        unread: Cell::new(None),
-        task: WakerSlot::default(),
-    });
     loop {
+        let shared = Rc::new(Shared {
+            state: Rc::clone(io.state()),
+            case: settings.header_case,
+            is_uploading: Cell::new(false),
+            unread: Cell::new(None),
+            task: WakerSlot::default(),
+        });
         let service = service_fn(|request| shared.call(request, &service));
         let mut connection = Box::new(builder(settings).serve_connection(TokioIo::new(&mut *io), service));
         let buffered = BUFFERED.with(Rc::clone);
@@ -97,7 +97,7 @@ where
             return Ok(received);
         }
         io.unread(&received);
-        drop((received, buffered));
+        drop((received, buffered, shared));
         if !poll_fn(|cx| io.poll_readable(cx)).await? {
             return Ok(Bytes::new());
         }
