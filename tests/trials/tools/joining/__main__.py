@@ -283,11 +283,11 @@ def production(*machines: Machine) -> None:
     check(web.serial() != before and web.call("shop") == 200, "a member whose file names only the lost machine renews")
     s4.set_up(s3.run("outrigger invite --server other"))
     wait_for(lambda: s4.address in str(s2.document("raft status").get("voters")), "a new server votes", LIMIT)
-    revocation = f"outrigger ca revoke {late.serial()}"
-    s4.run(revocation)
-    done = s3.tries(revocation)
-    named = re.findall(r"^  \S+: (.*)", done.stderr, re.MULTILINE)
-    check(done.returncode == 8 and named == ["it counts as dead, but may only be cut off"], "a server that has known the lost one says that it may lack it", done)
+    for server, which in ((s4, "that has never met"), (s3, "that has known")):
+        done = server.tries(f"outrigger ca revoke {late.serial()}")
+        named = re.findall(r"^  \S+: (.*)", done.stderr, re.MULTILINE)
+        check(done.returncode == 8 and named == ["it counts as dead, but may only be cut off"],
+              f"a server {which} the lost one says that it may lack a revocation", done)
     wait_for(lambda: late.call("shop") != 200, "a revocation on one server reaches all", LIMIT)
     wait_for(lambda: " certificate-revoked " in web.run("outrigger members"), "`members` shows it", LIMIT)
     for leaf in s2.run("outrigger ca status").splitlines():
