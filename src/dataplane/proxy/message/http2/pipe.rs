@@ -136,7 +136,7 @@ impl<B: Body<Data = Bytes, Error = BoxError> + Unpin> Pipe<B> {
         Poll::Ready(Ok(()))
     }
 
-    /// Sends the piece as soon as there is capacity.
+    /// Sends the piece as soon as there is capacity. Also pending if the body is then known to wait.
     fn poll_send_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
         let Some((data, _)) = &self.pending else { return Poll::Ready(Ok(())) };
         while !data.is_empty() && self.stream.capacity() == 0 {
@@ -147,21 +147,26 @@ impl<B: Body<Data = Bytes, Error = BoxError> + Unpin> Pipe<B> {
             }
         }
         self.outflow.on_sent();
-        if let Some((data, is_last)) = self.pending.take() {
-            let (data, is_last) =
-                if is_last || data.len() >= JOIN_BELOW { (data, is_last) } else { self.join(data, cx) };
-            self.has_ended = is_last;
-            self.stream.send_data(data, is_last)?;
-        }
-        Poll::Ready(Ok(()))
+        let Some((data, is_last)) = self.pending.take() else { return Poll::Ready(Ok(())) };
+        let (data, is_last) = if is_last || data.len() >= JOIN_BELOW {
+            (data, Poll::Ready(is_last))
+        } else {
+            self.join(data, cx)
+        };
+        self.has_ended = is_last == Poll::Ready(true);
+        self.stream.send_data(data, self.has_ended)?;
+        is_last.map(|_| Ok(()))
     }
 
-    /// Adds the available data to `first`; also returns whether that is the last piece. Only called when it can be
-    /// sent, because the stall watchdog takes a poll of the body for progress.
-    fn join(&mut self, first: Bytes, cx: &mut Context<'_>) -> (Bytes, bool) {
-        let (mut joined, mut is_last) = (BytesMut::new(), false);
-        while joined.len() < JOIN_BELOW && !is_last {
-            let Poll::Ready(next) = Pin::new(&mut self.body).poll_frame(cx) else { break };
+    /// Adds the available data to `first`; also returns whether that is the last piece, or that the body waits for more. Only
+    /// called when it can be sent, because the stall watchdog takes a poll of the body for progress.
+    fn join(&mut self, first: Bytes, cx: &mut Context<'_>) -> (Bytes, Poll<bool>) {
+        let (mut joined, mut is_last) = (BytesMut::new(), Poll::Ready(false));
+        while joined.len() < JOIN_BELOW && is_last == Poll::Ready(false) {
+            let Poll::Ready(next) = Pin::new(&mut self.body).poll_frame(cx) else {
+                is_last = Poll::Pending;
+                break;
+            };
             let Some(data) = next.as_ref().and_then(|next| next.as_ref().ok()?.data_ref()) else {
                 self.ahead = Some(next);
                 break;
@@ -170,9 +175,28 @@ impl<B: Body<Data = Bytes, Error = BoxError> + Unpin> Pipe<B> {
                 joined.extend_from_slice(&first);
             }
             joined.extend_from_slice(data);
-            is_last = self.body.is_end_stream();
+            is_last = Poll::Ready(self.body.is_end_stream());
         }
         (if joined.is_empty() { first } else { joined.freeze() }, is_last)
+    }
+
+    fn poll_pieces(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        while !self.has_ended {
+            if self.pending.is_none() {
+                ready!(self.poll_next_chunk(cx))?;
+            }
+            ready!(self.poll_send_chunk(cx))?;
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Fails if the stream was reset. Otherwise `waker` replaces the one that h2 has for this stream.
+    fn check_reset(&mut self, waker: &Waker) -> Result<(), BoxError> {
+        let Poll::Ready(reset) = self.stream.poll_reset(&mut Context::from_waker(waker)) else {
+            return Ok(());
+        };
+        self.has_ended = true;
+        Err(h2::Error::from(reset?).into())
     }
 }
 
@@ -181,18 +205,16 @@ impl<B: Body<Data = Bytes, Error = BoxError> + Unpin> Future for Pipe<B> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
-        while !this.has_ended {
-            // Also registers a waker, so that a reset is noticed while the body has no data.
-            if let Poll::Ready(reset) = this.stream.poll_reset(cx) {
-                this.has_ended = true;
-                return Poll::Ready(Err(h2::Error::from(reset?).into()));
-            }
-            if this.pending.is_none() {
-                ready!(this.poll_next_chunk(cx))?;
-            }
-            ready!(this.poll_send_chunk(cx))?;
+        if this.has_ended {
+            return Poll::Ready(Ok(()));
         }
-        Poll::Ready(Ok(()))
+        // h2 must not know this task meanwhile: it would wake it whenever it grants capacity, so once for each piece.
+        this.check_reset(Waker::noop())?;
+        let polled = this.poll_pieces(cx);
+        if polled.is_pending() {
+            this.check_reset(cx.waker())?;
+        }
+        polled
     }
 }
 
