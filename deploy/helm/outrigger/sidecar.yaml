@@ -14,6 +14,9 @@ large: { cpu: "1", memory: "512Mi" }
 # The command of a sidecar that preserves the addresses of callers.
 preserveSource: [/usr/lib/outrigger/setpriv, "--inh-caps=+net_raw", "--ambient-caps=+net_raw", /usr/bin/outrigger]
 
+# The `postStart` hook of a sidecar that asks the agent of its node. After a reboot, some kubelets skip the startup probe.
+hold: { exec: { command: [/usr/bin/outrigger, run, "--hold-pod"] } }
+
 # Absent without capture. With the agent of the node it is absent too, and the sidecar gets its options in `--ask-node`.
 rules:
   name: outrigger-rules

@@ -36,6 +36,9 @@ pub(super) struct RunArgs {
     /// `outrigger iptables apply`. Injection sets it
     #[arg(long, value_name = "OPTIONS", require_equals = true, allow_hyphen_values = true)]
     ask_node: Option<String>,
+    /// Run no sidecar, but wait up to five minutes until that of this pod is ready, if it has run before. Injection sets it in a hook
+    #[arg(long, conflicts_with = "ask_node")]
+    hold_pod: bool,
     /// Command that starts the application. The sidecar runs it after joining the mesh, and stops it after the drain
     #[arg(last = true)]
     command: Vec<OsString>,
@@ -43,6 +46,10 @@ pub(super) struct RunArgs {
 
 /// Runs the sidecar until a signal arrives.
 pub(super) fn run(args: &RunArgs) -> Result<(), Failure> {
+    if args.hold_pod {
+        outrigger_join::hold_pod(args.dir.as_deref());
+        return Ok(());
+    }
     if let Some(options) = &args.ask_node {
         outrigger_join::wait_for_capture(args.dir.as_deref(), options)?;
     }

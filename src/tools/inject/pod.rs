@@ -97,6 +97,7 @@ fn add_sidecar(pod: &mut Node, old: &Node, params: &Params<'_>) {
         }
         if params.capture == Capture::NodeAgent {
             sidecar.entry("args").list().push(ask_node(&rules));
+            *sidecar.entry("lifecycle").entry("postStart") = params.added["hold"].clone();
         } else {
             added.push(rules);
         }

@@ -413,6 +413,9 @@ fn with_the_node_agent_the_sidecar_asks_for_what_the_init_container_would_do() {
             words(rules["initContainers"].named("outrigger-rules"))
         );
         assert_eq!(rules["containers"], sidecar["containers"]);
+        let has_hook =
+            |spec: &Node| !spec["initContainers"].named("outrigger")["lifecycle"]["postStart"].is_null();
+        assert_eq!([&rules, &sidecar].map(has_hook), [false, true]);
         assert_eq!(run(&by_agent, "--node-agent").unwrap(), by_agent);
         assert_eq!(spec(&by_container, "--node-agent")["containers"], sidecar["containers"]);
         assert_eq!(

@@ -29,5 +29,5 @@ pub use self::{
     join::{JoinArgs, join},
     on_server::sign_as_root,
     replication::{catch_up, confirm_replication, in_step_with_store, revoke_token},
-    variables::{configuration_file, wait_for_capture},
+    variables::{configuration_file, hold_pod, wait_for_capture},
 };

@@ -94,6 +94,12 @@ pub fn wait_for_capture(dir: Option<&Path>, options: &str) -> Result<(), Failure
     own_pod(Layout::find(dir))?.wait_for_capture(&name, options)
 }
 
+/// Keeps the kubelet from starting the application of this pod before its sidecar is ready again. Never fails, because the kubelet
+/// would kill the sidecar, which has the same cause to report.
+pub fn hold_pod(dir: Option<&Path>) {
+    let _ = own_pod(Layout::find(dir)).and_then(|pod| pod.hold());
+}
+
 fn own_pod(layout: Layout) -> Result<Pod, Failure> {
     let layout = if layout == Layout::system() { Layout::container() } else { layout };
     let machine = Machine { is_starting: true, ..from_variables(&layout)? };

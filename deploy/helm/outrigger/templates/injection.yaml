@@ -178,7 +178,9 @@ spec:
             JSONPatch{op: 'add', path: '/spec/initContainers/0/command', value: {{ toJson $added.preserveSource }}}])
           + (!variables.captures ? [] :
             {{- if include "outrigger.nodeAgent" . }}
-            [JSONPatch{op: 'add', path: '/spec/initContainers/0/args/-',
+            [JSONPatch{op: 'add', path: '/spec/initContainers/0/lifecycle/postStart',
+              value: {{ include "outrigger.injection.literal" $added.hold }}},
+            JSONPatch{op: 'add', path: '/spec/initContainers/0/args/-',
               value: '--ask-node={{ slice $added.rules.args 2 | join " " }}' + variables.options.map(option, ' ' + string(option)).join('')}])
             {{- else }}
             [JSONPatch{op: 'add', path: '/spec/initContainers/0', value: {{ include "outrigger.injection.literal" $added.rules }}},

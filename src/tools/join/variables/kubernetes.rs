@@ -4,6 +4,7 @@
 mod api_server;
 mod capture;
 mod contact;
+mod hold;
 #[cfg(test)]
 mod tests;
 

@@ -189,6 +189,14 @@ def kill_sandbox(one: Json) -> None:
     node.run("sh", "-c", f"kill -KILL {' '.join(pid for sandbox, pid in tasks(node).items() if sandbox in found)}")
 
 
+def is_running(name: str, node: nodes.Node) -> bool:
+    """Whether the application of this pod runs. The API server does not know while a hook holds the pod."""
+    selector = f'labels."io.kubernetes.pod.name"=={name},labels."io.kubernetes.container.name"==app'
+    found = node.run("ctr", "--namespace=k8s.io", "containers", "list", "--quiet", selector).split()
+    assert found, name
+    return any(container in tasks(node) for container in found)
+
+
 def current(name: str) -> Json:
     return get(f"/api/v1/namespaces/{SPACE}/pods/{name}")
 
@@ -197,6 +205,8 @@ def current(name: str) -> Json:
 def no_agent() -> Iterator[None]:
     helm_set("nodeAgent.nodeSelector.no-such=node")
     try:
+        for dead in set(nodes.every()) - set(nodes.running()):
+            kubectl(f"delete pods -n {AGENTS} --field-selector=spec.nodeName={dead.name} --force --grace-period=0")
         until(lambda: not get(f"/api/v1/namespaces/{AGENTS}/pods")["items"], "the agents are gone")
         yield
     finally:
@@ -231,14 +241,42 @@ def agent_is_down() -> None:
             print("a new pod waits")
             says_why("job")
             kill_sandbox(current("moved"))
-            print("a pod with a new sandbox waits")
-            says_why("moved")
+            site.status_says(f"{SPACE}/moved", "waiting for capture: no agent", "a pod with a new sandbox says why it waits", 90)
+            check(not is_running("moved", nodes.FIRST), "  and its application does not run")
         check(until(lambda: current("job")["status"]["phase"] == "Succeeded", "the pod ends"), "with the agent, the new pod runs")
         check("200 api/" in kubectl(f"logs -n {SPACE} job -c app"), "  and its first call is answered")
         ready(SPACE, "moved")
         expect(f"{SPACE}/moved", "http://api/", "200 api/", "  and the other one recovers")
     check(not seen, "  nothing was in plaintext", seen[:3])
     kubectl(f"delete -n {SPACE} pod/moved pod/job --wait=false")
+
+
+def reboot_in_a_start() -> None:
+    """The node loses its power when the application's container is created and not started. The kubelet then skips the startup probe."""
+    locked_shop()
+    script = f"wget -qO/tmp/called --header 'x-mark: {MARK}' http://api/ || rm /tmp/called; exec httpd -f -p 8080 -h /tmp"
+    one = pod("cut", "web", image=images.BUSYBOX, command=["sh", "-c", script],
+              readinessProbe={"httpGet": {"path": "/called", "port": 8080}, "periodSeconds": 1})
+    one["spec"] |= {"terminationGracePeriodSeconds": 1, "nodeSelector": {"cut": "true"}}
+    with site.plaintext() as seen, nodes.added({"cut": "true"}) as (node,):
+        with open(node.disk / "log/containerd.log", encoding="utf-8") as log:
+            apply(SPACE, one)
+            text, end = "", time.monotonic() + 300
+            while not re.search("Name:app,Attempt:0,} returns container id", text) and time.monotonic() < end:
+                text = text[-200:] + log.read()
+            (node.cgroup / "cgroup.freeze").write_text("1", encoding="utf-8")
+        node.kill()
+        with no_agent():
+            node.boot()
+            site.status_says(f"{SPACE}/cut", "waiting for capture: no agent", "after the reboot, the sidecar waits", 120)
+            # A kubelet that does not wait starts the application within two seconds.
+            time.sleep(10)
+            check(not is_running("cut", node), "  and so does the application")
+        ready(SPACE, "cut")
+        state = state_of(current("cut"), "app")
+        check("waiting" in state["lastState"], "  which had been created and not started; with the agent, its first call is answered", state)
+        kubectl(f"delete -n {SPACE} pod/cut --wait=false")
+    check(not seen, "  nothing was in plaintext", seen[:3])
 
 
 @contextlib.contextmanager
@@ -347,4 +385,4 @@ def there_and_back() -> None:
     site.shop.cache_clear()
 
 
-CASES = (restricted_namespace, same_rules, user_of_an_image, agent_is_down, hundred_pods, there_and_back)
+CASES = (restricted_namespace, same_rules, user_of_an_image, agent_is_down, reboot_in_a_start, hundred_pods, there_and_back)
