@@ -109,7 +109,7 @@ fn a_pod_that_cannot_be_injected_is_skipped_with_its_cause_and_its_neighbours_ar
         assert_eq!(pod == format!("---\n{text}"), !cause.contains("annotation"), "{pod}");
         assert_eq!(run(documents.concat(), ""), Ok(documents.concat()));
         assert!(run(&file, "--strict").unwrap_err().starts_with("error: in:11: Pod `"));
-        assert_eq!(run(&text, "--without-capture --strict").is_ok(), cause.contains("1337"));
+        assert_eq!(run(&text, "--without-capture --strict").is_ok(), cause.contains("runs as user"));
     }
     let skipped = filter(format!("{BARE}  volumes: {{ name: a }}\n"), "").unwrap();
     assert!(skipped.warnings[0].contains("`volumes` is no list"));
