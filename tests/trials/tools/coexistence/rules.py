@@ -21,7 +21,7 @@ done
 nft -f - <<END
 table inet mine {
   chain confined { ip daddr 10.0.0.0/24 reject; ip6 daddr fd00::/64 reject; }
-  chain late { type filter hook output priority 500; meta skuid games meta l4proto tcp jump confined; }
+  chain late { type filter hook output priority 2147483646; meta skuid games meta l4proto tcp jump confined; }
 }
 END"""
 # The marks of Cilium's proxy, the one that Podman masquerades, and the two of kube-proxy.
@@ -141,6 +141,10 @@ def user_rules(options: str = "") -> None:
         site.check(are_rejected(), "they hold at once")
         shop.run("nft flush table inet outrigger_hosts")
         site.soon(are_rejected, "and again after a flush")
+        site.step = "beside a rule that accepts redirected calls"
+        rule, apply = "OUTPUT -m conntrack --ctstate DNAT -j ACCEPT", f"outrigger iptables apply -c {CONFIG} --uid outrigger {options} 2>&1"
+        quiet, said = shop.run(apply), shop.run(f"iptables -I {rule}; {apply}; iptables -D {rule}")
+        site.check("state DNAT" in said and "state DNAT" not in quiet, "`apply` warns", (quiet, said))
         site.step = "without the list"
         site.web.run("outrigger policies unset shop egress --wait 20s")
         site.soon(lambda: "outrigger_hosts" not in shop.run("nft list tables"), "the table is removed")
