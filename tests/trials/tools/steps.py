@@ -204,7 +204,7 @@ store: { mode: server, bootstrap_expect: 1, data_dir: /var/lib/outrigger/store }
 """)
     machine.run("systemctl restart outrigger; until outrigger kv put greeting hello; do sleep 0.2; done")
     before = serial(machine)
-    blocks = section("operate/install.md", "Back up and restore")
+    blocks = section("operate/install.md", "Save and restore one server by hand")
     for _, language, text in blocks[:-1]:
         machine.follow(language, text)
     way_back = blocks[-1][2].splitlines(keepends=True)
