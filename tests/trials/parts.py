@@ -220,5 +220,4 @@ NOT_TRIALS = {
     "tools.kubernetes.cluster": "a cluster for trials",
     "tools.kubernetes.nodes": "the nodes of that cluster",
     "tools.packages.packages": "builds the packages for their trials",
-    "tools.text_order": "writes build/link/text.order; an old order only costs memory",
 }
