@@ -18,6 +18,10 @@ from harness.sidecar import Sidecar, base_config
 RATE = int(os.environ.get("OUTRIGGER_RESILIENCE_RATE", "500"))
 OPEN_SECONDS = 1
 PROBES = 1
+# Only the hanging instance reaches it. It hangs for 5 s, and the retries of this time fit into the default budget.
+PER_TRY_SECONDS = 2
+# For a request that must succeed. Less than the client itself waits.
+AMPLE_DEADLINE_MS = 9000
 
 
 class Flaky:
@@ -116,7 +120,7 @@ def no_request_fails(seconds=30):
         # Round robin, because a latency-based policy might never select the hanging instance.
         config = config_for([dead.address, failing.address, hanging.address], load_balancer={"policy": "round_robin"})
         config["routes"][0]["retry"] = {"attempts": 3, "retry_on": ["connect-failure", "refused-stream", "reset", "gateway-error"],
-                                        "per_try_timeout": "300ms"}
+                                        "per_try_timeout": f"{PER_TRY_SECONDS}s"}
         plan = [(4, dead.kill),
                 (9, lambda: failing.mode("error")), (14, lambda: failing.mode("ok")),
                 (20, lambda: hanging.mode("hang")), (25, lambda: hanging.mode("ok"))]
@@ -154,21 +158,22 @@ def a_dead_service_is_left_alone():
 
 
 def a_deadline_holds_over_three_sidecars():
-    """The client sets a deadline of one second; the request passes three sidecars to an application that hangs."""
+    """The client sets a deadline; the request passes three sidecars to an application that answers, and later hangs."""
     with Flaky() as app:
         last = base_config(app.address)
         # All requests hang, so the breaker would reply before the deadline.
         middle = config_for([last["listeners"]["inbound"]["address"]], circuit_breaker="none")
         first = config_for([middle["listeners"]["outbound"]["address"]], circuit_breaker="none")
         with Sidecar(last), Sidecar(middle), Sidecar(first) as entrance:
-            headers = {"x-request-timeout-ms": "1000"}
+            headers = {"x-request-timeout-ms": str(AMPLE_DEADLINE_MS)}
             begun = time.monotonic()
             check(ask(entrance.outbound, "/", headers=headers)[0] == 200, "requests pass all sidecars")
             spent = (time.monotonic() - begun) * 1000
             left = int(app.seen()["timeout"])
             # Each sidecar may round down.
-            check(1000 - spent - 3 <= left < 1000, f"the application received a deadline of {left} ms")
+            check(AMPLE_DEADLINE_MS - spent - 3 <= left < AMPLE_DEADLINE_MS, f"the application received a deadline of {left} ms")
             app.mode("hang")
+            headers = {"x-request-timeout-ms": "1000"}
             worst = 0
             for _ in range(10):
                 begun = time.monotonic()

@@ -17,7 +17,6 @@ class Member(Sidecar):
     """Has addresses on loopback and a certificate of the trial's authority, and allows all callers. Each start writes
     `configuration()` with `settings` merged into it. The member ends with its mesh."""
 
-    ready_seconds = 60
     has_mtls = True
 
     def __init__(self, mesh: "Mesh", name: str, service: str = "api", *, app_address: str = "127.0.0.1:9",

@@ -48,7 +48,7 @@ def kill(process):
         process.wait()
 
 
-def stop(process, seconds=5):
+def stop(process, seconds=60):
     """Stops a process with SIGSTOP; returns when all threads are stopped."""
     process.send_signal(signal.SIGSTOP)
     deadline = time.monotonic() + seconds

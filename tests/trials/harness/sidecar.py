@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from harness import processes
-from harness.checks import check, wait_for
+from harness.checks import PATIENCE_SECONDS, check, wait_for
 from harness.hosts import LOCAL, Host, free_addresses
 from harness.programs import outrigger_binary
 
@@ -48,7 +48,7 @@ def chained(config):
 class Sidecar:
     """As a context manager, it is ready inside and must exit with 0. Otherwise the caller starts and ends it."""
 
-    ready_seconds: float = 10
+    ready_seconds: float = PATIENCE_SECONDS
     # Time limits for an answer of the admin API, and for one that is polled.
     answer_seconds: float = 10
     poll_seconds: float = 10

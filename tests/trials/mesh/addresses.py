@@ -18,7 +18,7 @@ from typing import Any
 from dataplane.captured.machines import LAN, lan, outrigger, wait_until_open
 from dataplane.transparent import UID, Namespace
 from harness import cases
-from harness.checks import check, wait_for
+from harness.checks import check, measured, wait_for
 from harness.hosts import ask
 from harness.needs import need_packages, need_root, need_tools
 from harness.processes import end
@@ -102,9 +102,9 @@ class Site:
     def until_ready(self, machine: str) -> None:
         self.until(machine, "/readyz?verbose", "serving")
 
-    def until_writes(self, machine: str, seconds: int = PATIENCE_SECONDS) -> None:
+    def until_writes(self, machine: str) -> None:
         put = [self.program, "kv", "put", "key", "1", "--admin", ADMIN, "--timeout", "1s"]
-        wait_for(lambda: self.machines[machine].run(*put).returncode == 0, f"{machine} writes", seconds)
+        wait_for(lambda: self.machines[machine].run(*put).returncode == 0, f"{machine} writes", PATIENCE_SECONDS)
 
     def until_one_store(self) -> None:
         def stores() -> set[str | None]:
@@ -178,7 +178,9 @@ def clients_follow_a_server_that_has_moved() -> None:
         site.start("a", "keep", [], expect=1)
         site.until_writes("a")
         site.publish({"a": "10.78.0.9"})
-        site.until_writes("b", seconds=10)
+        published = time.monotonic()
+        site.until_writes("b")
+        measured(f"a client writes {time.monotonic() - published:.1f} s after the name has changed")
         site.until("a", "/v1/raft", "10.78.0.9:7947")
 
 

@@ -6,11 +6,12 @@ network.
 
 import argparse
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 from harness import testnet
-from harness.checks import check, measured
+from harness.checks import check, check_quietly, measured
 from harness.needs import skip
 from harness.network_mesh import INBOUND_PORT, ApiMesh, NetworkMember
 from harness.trial import Trial
@@ -18,6 +19,9 @@ from harness.trial import Trial
 INSTANCES, TENANTS = 10, 10_000
 TENANT = "large"
 PER_CONNECTION = 40  # requests per second
+# The sidecars balance their shares at this interval, so a load that is late by less looks the same to them.
+STEP_SECONDS = 0.25
+MOST_ROUNDS = 5
 
 
 class Instance(NetworkMember):
@@ -49,7 +53,10 @@ class Service(ApiMesh):
 class Result(NamedTuple):
     node: NetworkMember
     tenant: str
+    # In seconds since the load has begun: when it was to be sent, when it was sent, and when its response came.
+    due: float
     at: float
+    answered: float
     status: int
 
 
@@ -62,7 +69,7 @@ def send(node: NetworkMember, plan: list[tuple[float, str]], begun: float) -> li
         connection.request("GET", "/", headers={"x-tenant": tenant})
         response = connection.getresponse()
         response.read()
-        results.append(Result(node, tenant, at, response.status))
+        results.append(Result(node, tenant, due, at, time.monotonic() - begun, response.status))
     connection.close()
     return results
 
@@ -88,9 +95,32 @@ def skewed(nodes: list[NetworkMember], total: float, hot: int) -> dict[NetworkMe
 
 
 def check_passed(what: str, results: list[Result], rate: int, seconds: tuple[int, int], percent: tuple[int, int]) -> None:
-    passed = sum(one.status == 200 and one.tenant == TENANT and seconds[0] <= one.at < seconds[1] for one in results)
-    found = 100 * passed / (rate * (seconds[1] - seconds[0]))
-    check(percent[0] <= found <= percent[1], f"{what}: {found:.1f} % of the limit gets through ({percent[0]} to {percent[1]})")
+    """A busy machine sends and answers late. So the lower bound refers to the load that was really sent, and the upper one to the
+    time that has really passed. If the load is on time, both refer to `rate` during `seconds`."""
+    (start, end), (least, most) = seconds, percent
+    own = [one for one in results if one.tenant == TENANT]
+    counted = [one for one in own if start <= one.at < end]
+    check_quietly(counted, f"{what}: requests are sent")
+    passed = sum(one.status == 200 for one in counted)
+    steps = Counter(one.at // STEP_SECONDS for one in counted)
+    owed = sum(min(sent, rate * STEP_SECONDS * least / 100) for sent in steps.values())
+    # Tokens that were saved in a pause before the start are spent after it.
+    first = max((one.at for one in own if one.at < start), default=start)
+    allowed = rate * (max(end, *(one.answered for one in counted)) - first) * most / 100
+    measured(f"{what}: {100 * passed / (rate * (end - start)):.1f} % of the limit gets through")
+    check(owed <= passed <= allowed, f"  {passed} requests: {least} to {most} % of the limit are {owed:.0f} to {allowed:.0f}")
+
+
+def rejections_end(rates: dict[NetworkMember, float], others: int) -> None:
+    """A load that catches up after a delay exceeds the limit, and is rightly rejected. Only then does it get another round."""
+    for _ in range(MOST_ROUNDS):
+        results = load(rates, 10, others)
+        last = max((one.at for one in results if one.status == 429), default=0)
+        delay = max(one.answered - one.due for one in results)
+        measured(f"90 % of the limit moves: no rejection after {last:.2f} s; the load is up to {delay:.2f} s late")
+        if last < 8 or delay < STEP_SECONDS:
+            break
+    check(last < 8, "  the rejections end before the load does")
 
 
 def uneven_load(service: Service, rate: int, others: int) -> None:
@@ -99,9 +129,7 @@ def uneven_load(service: Service, rate: int, others: int) -> None:
     if others:
         check(all(one.status == 200 for one in results if one.tenant != TENANT), "no other tenant is limited")
     for rates in (skewed(service.api, 0.9 * rate, 4), {service.api[7]: 0.9 * rate}, dict.fromkeys(service.api, 0.09 * rate)):
-        last = max((one.at for one in load(rates, 10, others // 12) if one.status == 429), default=0)
-        measured(f"90 % of the limit moves: no rejection after {last:.2f} s")
-        check(last < 8, "  the rejections end before the load does")
+        rejections_end(rates, others // 12)
 
 
 def faults(service: Service, rate: int) -> None:

@@ -18,8 +18,8 @@ SECONDS = 60
 def explain(shop: Shop, identifier: str, verdict: str, hops: int = 6) -> list[Any]:
     """A sidecar records a request just after its response."""
     def complete() -> Any:
-        tree = json.loads(shop.edge.cli("explain", identifier, "--token-file", shop.token_file, "-o", "json").stdout)
-        return tree if len(tree["hops"]) == hops else None
+        tree = json.loads(shop.edge.cli("explain", identifier, "--token-file", shop.token_file, "-o", "json").stdout or "{}")
+        return tree if len(tree.get("hops", [])) == hops else None
     tree = wait_for(complete, f"{hops} hops for: {verdict}", SECONDS)
     check(verdict in tree["verdict"] and [one["depth"] for one in tree["hops"]] == list(range(hops)), verdict, tree)
     check(SECRET not in json.dumps(tree), "it shows no query, cookie or credential", tree)
@@ -116,14 +116,17 @@ def a_rule_is_tried_on_recent_calls(shop: Shop) -> None:
     statuses = [shop.nodes[node].call("pay", path)[0] for node, path in (("cart-1", "/a"), ("cart-1", "/b"), ("web-1", "/a"))]
     check(statuses == [200, 200, 403], "only cart may call pay", statuses)
     file = shop.directory / "rule.json"
+
+    def prediction() -> str:
+        return shop.edge.cli("apply", "-f", file, "--dry-run", "--token-file", shop.token_file).stdout
     for rule, line in (
             ({"permissions": [{"path_prefix": "/a"}]}, "50 % of recent calls cart → pay would be denied"),
             ({"permissions": [{"path_prefix": "/c"}]}, "no sampled call would be decided differently"),
             ({"permissions": [{"headers": [{"name": "x-a", "present": True}]}]}, "cart → pay would depend on their headers"),
             ({"source": "web", "action": "allow"}, "100 % of recent calls web → pay would be allowed")):
         file.write_text(json.dumps({"intentions": {"new": {"source": "cart", "destination": "pay", "action": "deny"} | rule}}))
-        done = shop.edge.cli("apply", "-f", file, "--dry-run", "--token-file", shop.token_file)
-        check(line in done.stdout, line, done)
+        # A busy sidecar may miss the time for its answer.
+        check(wait_for(lambda: line in prediction(), line, SECONDS, prediction), line)
 
 
 if __name__ == "__main__":

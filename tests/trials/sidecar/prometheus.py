@@ -85,7 +85,7 @@ scrape_configs:
                                   f"--storage.tsdb.path={directory}/data",
                                   "--enable-feature=exemplar-storage"], stdout=log, stderr=log)
     try:
-        wait_for(lambda: query(address, "up") == 1, "Prometheus reports the sidecar as up", 30)
+        wait_for(lambda: query(address, "up") == 1, "Prometheus reports the sidecar as up")
         total = wait_for(lambda: query(address, 'sum(outrigger_http_requests_total{direction="outbound"})'),
                          "Prometheus has the request counter")
         check(total >= REQUESTS, f"Prometheus counts {total:.0f} requests")

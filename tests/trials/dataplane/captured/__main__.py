@@ -25,7 +25,7 @@ from dataplane.captured.machines import (APP, CLOSED, ECHO, GREETER, HELD, LAN, 
                                          certificates, config, lan, servers, sidecars)
 from dataplane.captured.programs import Table, curl, python
 from dataplane.transparent import UID, End, Namespace, host, sidecar
-from harness.checks import check, wait_for
+from harness.checks import check, measured, wait_for
 from harness.needs import need_root, need_tools, not_tried, skip
 from harness.processes import end
 from harness.programs import TARGET
@@ -237,8 +237,10 @@ def loops_end_at_once(machines, folder, flags):
     with sidecar(machines["a"], config(folder, "a")) as a:
         for address in LAN["c"]:
             began = time.monotonic()
-            status, _, _ = a.curl(f"http://{host(address)}:{APP}/")
-            check(status != 200 and time.monotonic() - began < 5, f"a request to {address} does not loop", status)
+            status, _, text = a.curl(f"http://{host(address)}:{APP}/")
+            # A loop would only end with a timeout: that of the sidecar, or that of curl, which is its error 28.
+            check(status not in (200, 504) and "curl: (28)" not in text, f"a request to {address} does not loop", (status, text))
+            measured(f"it fails after {time.monotonic() - began:.1f} s")
             machines["a"].run(*python("s.sendall(b'\\0'); print(s.recv(9))")(address, ECHO))
         files = len(os.listdir(f"/proc/{a.sidecar.child.pid}/fd"))
         check(files < 150, f"  {files} files are open")

@@ -8,12 +8,11 @@ import threading
 from dataplane.captured.machines import APP, ECHO, LAN
 from dataplane.transparent import host, serve
 from dataplane.troubles.network import answer_to
-from harness.checks import check
+from harness.checks import PATIENCE_SECONDS, check
 from harness.needs import not_tried
 
 NAME = "shop.lan"
 DNS = 53
-ANSWER_WITHIN_SECONDS = 5
 
 
 def family(address):
@@ -42,7 +41,7 @@ def udp_passes(machines):
                 answer_datagrams(address, ECHO, lambda data, peer: data + repr(peer[:2]).encode())
             for caller in callers:
                 with machines[caller].inside(), socket.socket(family(address), socket.SOCK_DGRAM) as client:
-                    client.settimeout(ANSWER_WITHIN_SECONDS)
+                    client.settimeout(PATIENCE_SECONDS)
                     client.connect((address, ECHO))
                     client.send(b"from ")
                     said, own = client.recv(4096).decode(), client.getsockname()[:2]

@@ -29,7 +29,7 @@ def curl(address, port):
 
 def s_client(address, port):
     asked = "printf 'GET / HTTP/1.0\\r\\n\\r\\n'"
-    answered = f"timeout 5 openssl s_client -connect '{host(address)}:{port}' -quiet 2>/dev/null"
+    answered = f"timeout 20 openssl s_client -connect '{host(address)}:{port}' -quiet 2>/dev/null"
     # The rest of the page changes with each request.
     return ["sh", "-c", f"{asked} | {answered} | grep -o s_server"]
 

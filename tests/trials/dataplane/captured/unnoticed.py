@@ -299,7 +299,7 @@ def the_firewall_of_the_machine_decides(site: Site, a: End, b: End) -> None:
         check(not select.select([client], [], [], 1)[0], "without the filters of tc, such a machine keeps its other ports closed")
     done = b.namespace.run(outrigger_binary(), "iptables", *status)
     check(done.returncode == 9 and "filters of `tc`" in done.stdout + done.stderr, "  and `iptables status` says why", done)
-    wait_for(lambda: "reach only the application" in problem(b), "  and so does `status`, after the timeout", 20)
+    wait_for(lambda: "reach only the application" in problem(b), "  and so does `status`, after the timeout")
     new_interfaces_are_followed(b, lambda: is_reached(LAN["b"][0], WHO))
     firewall()
     site.apply(b)
@@ -320,10 +320,10 @@ def new_interfaces_are_followed(b: End, is_reached: Callable[[], bool]) -> None:
         # An interface whose index asks for the same TTL.
         b.namespace.run("ip", "link", "add", "other", "index", str(index + 63), "up", "type", "bridge")
         b.namespace.run("ip", "addr", "add", f"{ELSEWHERE}/32", "dev", "other")
-        wait_for(lambda: "device other" in filters() and "device wire" in filters(), "  and that of a new interface", 5)
+        wait_for(lambda: "device other" in filters() and "device wire" in filters(), "  and that of a new interface")
         check(is_reached(), "  while the old one keeps its own")
         b.namespace.run("ip", "link", "del", "other")
-        wait_for(lambda: filters().count("mirred") == filters().count("device wire") > 0, "  and removes it afterwards", 5)
+        wait_for(lambda: filters().count("mirred") == filters().count("device wire") > 0, "  and removes it afterwards")
 
 
 def http2_waits_for_its_destination(a: End, b: End) -> None:
@@ -402,7 +402,7 @@ def each_port_has_one_service(site: Site, a: End) -> None:
                  "admin": {"address": "127.0.0.1:15100", "metrics_address": "127.0.0.1:15120"}}
     by_name = REQUEST.replace(b"elsewhere", b"side.mesh")
     with site.sidecar("b", settings, []) as side:
-        wait_for(lambda: said(a.namespace, ABSENT, 80, by_name).endswith("to 127.0.0.1"), "a second sidecar is called", 20)
+        wait_for(lambda: said(a.namespace, ABSENT, 80, by_name).endswith("to 127.0.0.1"), "a second sidecar is called")
         wait_for(lambda: said(a.namespace, LAN["b"][0], MOVED_WEB, REQUEST).endswith("to 127.0.0.1"), "  also at its address")
         side.use({**settings, "intentions": {"rules": [{"source": "*", "action": "deny"}]}})
         for address, port, request in ((ABSENT, 80, by_name), (LAN["b"][0], MOVED_WEB, REQUEST)):

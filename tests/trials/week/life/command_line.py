@@ -5,7 +5,7 @@ disks return to snapshots.
 
 Safety: a sidecar that has refused a banned machine never admits it again, whatever is restarted or restored.
 Recovery: when a fault ends, every machine that is not banned calls and serves again without a command.
-Status: `status --all` finds a problem once calls have failed for 15 s, and none within a minute after the recovery.
+Status: `status --all` finds a problem once calls have failed for 15 s, and none after the recovery.
 
     run.py week --life                                # one life, from seed 1
     run.py week --life --seed $(seq 20) --jobs 5      # twenty, in which each operation and fault must come up

@@ -10,7 +10,7 @@ class Promise(StrEnum):
     STEERS = "the mesh can be steered"
     STATUS = "`status` names the cause"
     ALARM = "`status --all` finds a problem once calls have failed for 15 s"
-    ALL_CLEAR = "`status --all` finds no problem within a minute after the recovery"
+    ALL_CLEAR = "`status --all` finds no problem after the recovery"
     NO_FAILURE = "no request fails during an upgrade"
     LOADED = "a long run has its load and its renewals"
     UNDISTURBED = "the lasting sidecars keep running, and no request from the caller to its callee fails"

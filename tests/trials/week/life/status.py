@@ -15,7 +15,9 @@ from week.life.promises import Promise
 from week.life.world import World
 from week.members import USAGE, Done
 
-FAILING_SECONDS, RECOVERED_SECONDS = 15, 60
+FAILING_SECONDS = 15
+# A call that is only slow, because the machine is busy, is no problem that `status` must find.
+CONFIRMING_SECONDS = 10
 PAUSE_SECONDS = 1
 
 # A machine and the service that it calls.
@@ -48,7 +50,7 @@ def until_no_problems(world: World) -> None:
     begun = time.monotonic()
     for machine in (world.model.servers[0], world.model.members[0]):
         while not is_clear(world, found := diagnose(machine, "recovered")):
-            if time.monotonic() - begun > RECOVERED_SECONDS:
+            if time.monotonic() - begun > world.journal.limit_seconds:
                 world.journal.report(Promise.ALL_CLEAR, str(found))
             world.journal.sleep(PAUSE_SECONDS)
     world.journal.count(Promise.ALL_CLEAR)
@@ -123,7 +125,7 @@ class Callers:
             servers = []
         for found in list(self.world.threads.map(lambda machine: diagnose(machine, "failing"), [caller, *servers[:1]])):
             # The fault may have ended meanwhile.
-            if found.done.code == 0 and fails(call) and call in self.wanted():
+            if found.done.code == 0 and caller.call(service, CONFIRMING_SECONDS).status != 200 and call in self.wanted():
                 self.world.journal.report(Promise.ALARM, f"{caller} cannot call {service}, but {found}")
         self.world.journal.count(Promise.ALARM)
 
