@@ -1,8 +1,8 @@
-//! What the linker gets: the settings of the allocator, and for distributed builds an order that places the functions that
+//! What the linker gets: the settings of the allocator, and for the packages an order that places the functions that
 //! every sidecar runs next to each other (ADR 0036).
 //!
-//! `OUTRIGGER_TEXT_ORDER=off` disables the order, for linkers without support for linker scripts. build/pgo/pgo.sh
-//! names an order of its own in `OUTRIGGER_TEXT_LIST`.
+//! build/pgo/pgo.sh names the file with the order in `OUTRIGGER_TEXT_LIST`. `OUTRIGGER_TEXT_ORDER=off` disables it, for
+//! linkers without support for linker scripts.
 
 use std::{
     env,
@@ -11,11 +11,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const ORDER: &str = "build/link/text.order";
 const SWITCH: &str = "OUTRIGGER_TEXT_ORDER";
 const LIST: &str = "OUTRIGGER_TEXT_LIST";
-/// Profiles for distributed builds. Linking with the order takes more than half a minute.
-const ORDERED_PROFILES: [&str; 2] = ["dist", "pgo"];
 /// Linkers without support for `SECTIONS`.
 const WITHOUT_SCRIPTS: [&str; 3] = ["mold", "wild", "gold"];
 /// Flags of rustc that select a linker.
@@ -28,7 +25,9 @@ fn main() -> io::Result<()> {
     println!("cargo::rerun-if-env-changed={SWITCH}");
     let target = env::var("TARGET").unwrap_or_default().to_uppercase().replace(['-', '.'], "_");
     println!("cargo::rerun-if-env-changed=CARGO_TARGET_{target}_LINKER");
-    if !is_wanted() {
+    println!("cargo::rerun-if-env-changed={LIST}");
+    let Ok(order) = env::var(LIST) else { return Ok(()) };
+    if env::var(SWITCH).is_ok_and(|value| value == "off") {
         return Ok(());
     }
     if let Some(linker) = linker_without_scripts() {
@@ -37,8 +36,6 @@ fn main() -> io::Result<()> {
         );
         return Ok(());
     }
-    println!("cargo::rerun-if-env-changed={LIST}");
-    let order = env::var(LIST).unwrap_or_else(|_| ORDER.to_owned());
     println!("cargo::rerun-if-changed={order}");
     let script = write_script(&fs::read_to_string(order)?)?;
     // One argument without -Wl, so that both compilers and linkers accept it, and the path may contain a comma.
@@ -63,13 +60,6 @@ fn link_debug_build_at_a_fixed_address() {
     {
         println!("cargo::rustc-link-arg-bins=-no-pie");
     }
-}
-
-fn is_wanted() -> bool {
-    let is = |variable: &str, value: &str| env::var(variable).is_ok_and(|set| set == value);
-    ORDERED_PROFILES.iter().any(|name| profile_dir().is_some_and(|dir| dir == **name))
-        && is("CARGO_CFG_TARGET_OS", "linux")
-        && !is(SWITCH, "off")
 }
 
 /// Returns the name of the profile. Cargo tells build scripts only `debug` or `release`, but OUT_DIR is
@@ -98,8 +88,8 @@ fn linker_without_scripts() -> Option<&'static str> {
 /// Returns the script, which adds one section to the linker's default layout for the functions in the order.
 fn write_script(order: &str) -> io::Result<PathBuf> {
     let mut script =
-        format!("SECTIONS {{ /* No linker scripts? {SWITCH}=off cargo build ... */ .text.ordered : {{\n");
-    for name in order.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        format!("SECTIONS {{ /* No linker scripts? Set {SWITCH}=off */ .text.ordered : {{\n");
+    for name in order.lines() {
         // Functions marked as cold have a different section name.
         let _ = writeln!(script, "*(.text.{name} .text.unlikely.{name})");
     }

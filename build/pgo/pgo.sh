@@ -54,7 +54,7 @@ app=${ECHO_APP_BIN:-$target/debug/examples/echo_app}
 [ -n "${ECHO_APP_BIN:-}" ] || cargo build "${cargo_flags[@]}" --example echo_app
 
 export BUILT=$work/$tuple/pgo/outrigger
-OUTRIGGER_TEXT_ORDER=off build "-Cprofile-generate=$counts"
+build "-Cprofile-generate=$counts"
 rm -rf "$counts"
 sidecar=$BUILT scale=1
 if [ "$tuple" != "$host" ]; then
@@ -72,10 +72,9 @@ covered() {
     "$profdata" show --covered "$work/$1.profdata" | sed 's/.*;//; s/$/*/' | sort -u
 }
 
-# The functions that an idle sidecar runs are placed together, and then those of ordinary requests (ADR 0036). C and the
-# standard library have no counts. The sections of hot functions have a prefix, which keeps them together, too.
+# The functions that an idle sidecar runs are placed together, and then those of ordinary requests (ADR 0036). The
+# sections of hot functions have a prefix, which keeps them together, too.
 {
-    grep -v '^_ZN' build/link/text.order
     covered alone
     covered members
     covered hops
