@@ -31,7 +31,7 @@ from harness.mesh import Mesh
 from harness.programs import TARGET, outrigger_binary
 from harness.sidecar import CHANGE
 from harness.trial import Trial
-from mesh.fifty import add_members, until
+from mesh.idle_mesh import add_members, until
 
 SERVERS = 3
 ONE_VIEW_SECONDS = 60

@@ -89,7 +89,7 @@ PARTS: dict[str, list[Entry]] = {
         quick(Lane.CLUSTERS, "steps"),
         Entry(Lane.ALONE, "votes"),
         Entry(Lane.ALONE, "many_routes"),
-        Entry(Lane.ALONE, "crowd --members 150", limit_seconds=1800),
+        Entry(Lane.ALONE, "mass_join --members 150", limit_seconds=1800),
         Entry(Lane.ALONE, "sizing --members 20 60", "sizing --profile wan", limit_seconds=1800),
         Entry(Lane.ALONE, "teams --teams 4 --seconds 30", "teams", limit_seconds=1200),
         Entry(Lane.CLUSTERS, "rare_caller --pause 5", "rare_caller"),
@@ -98,7 +98,7 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.CLUSTERS, "causes", limit_seconds=1200),
         Entry(Lane.CLUSTERS, "lossy_links"),
         Entry(Lane.CLUSTERS, "healthy_life", "healthy_life --minutes 20"),
-        Entry(Lane.ALONE, "fifty --settle 0 --seconds 2", "fifty"),
+        Entry(Lane.ALONE, "idle_mesh --settle 0 --seconds 2", "idle_mesh"),
     ],
     "store": [
         quick(Lane.CLUSTERS, "store"),
@@ -186,23 +186,23 @@ PARTS: dict[str, list[Entry]] = {
     "benches": [
         Entry(Lane.OTHERS, "instructions"),
     ],
-    "week": [
-        Entry(Lane.ALONE, "week", "week --minutes 20 --seed 1 2 3 4 5"),
-        Entry(Lane.ALONE, f"week --life --jobs 5 --seed {TWENTY_SEEDS}", f"week --life --jobs 5 --steps 60 --seed {TWENTY_SEEDS}",
-              limit_seconds=10800),
-        Entry(Lane.ALONE, "week --life --story", limit_seconds=1800),
-        Entry(Lane.ALONE, "week --life --minutes 5", "week --life --minutes 60", limit_seconds=1200),
+    "random_operations": [
+        Entry(Lane.ALONE, "random_operations", "random_operations --minutes 20 --seed 1 2 3 4 5"),
+        Entry(Lane.ALONE, f"random_operations --life --jobs 5 --seed {TWENTY_SEEDS}",
+              f"random_operations --life --jobs 5 --steps 60 --seed {TWENTY_SEEDS}", limit_seconds=10800),
+        Entry(Lane.ALONE, "random_operations --life --story", limit_seconds=1800),
+        Entry(Lane.ALONE, "random_operations --life --minutes 5", "random_operations --life --minutes 60", limit_seconds=1200),
     ],
     "bugs": [
         Entry(Lane.CLUSTERS, "store --bug stale-read"),
         Entry(Lane.CLUSTERS, "store --bug early-ack"),
         Entry(Lane.CLUSTERS, "crash_loop --bug early-ack --times 20"),
         Entry(Lane.CLUSTERS, "quorum --bug hints-as-writes"),
-        Entry(Lane.CLUSTERS, "week --bug wide-scope"),
-        Entry(Lane.CLUSTERS, "week --bug no-reserve"),
-        Entry(Lane.CLUSTERS, "week --life --bug forgets-bans"),
-        Entry(Lane.CLUSTERS, "week --life --bug loses-key"),
-        Entry(Lane.CLUSTERS, "week --life --minutes 2 --bug fills-disk"),
+        Entry(Lane.CLUSTERS, "random_operations --bug wide-scope"),
+        Entry(Lane.CLUSTERS, "random_operations --bug no-reserve"),
+        Entry(Lane.CLUSTERS, "random_operations --life --bug forgets-bans"),
+        Entry(Lane.CLUSTERS, "random_operations --life --bug loses-key"),
+        Entry(Lane.CLUSTERS, "random_operations --life --minutes 2 --bug fills-disk"),
     ],
 }
 

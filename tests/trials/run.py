@@ -205,7 +205,7 @@ def main() -> None:
         sys.exit("\n".join(table_errors()) or 0)
     if given.list:
         for part in parts:
-            print(f"{part:14}{', '.join(trial.command(given.long) for trial in PARTS[part])}")
+            print(f"{part:19}{', '.join(trial.command(given.long) for trial in PARTS[part])}")
         return
     for variable, name in (("OUTRIGGER_BIN", "outrigger"), ("ECHO_APP_BIN", "examples/echo_app")):
         os.environ[variable] = path = os.path.abspath(binary(variable, name))

@@ -24,7 +24,7 @@ from harness.joined import METRICS, Joined
 from harness.needs import need_tools, skip
 from harness.processes import cpu_seconds, end
 from harness.programs import echo_app
-from mesh.crowd import check_logs, private_megabytes, seconds_until_whole
+from mesh.mass_join import check_logs, private_megabytes, seconds_until_whole
 
 INSTANCES, STARTS, SETTLING_SECONDS = 5, 14, 15
 # Each member calls the certificate authority twice in this time, so all such periods have the same number of those handshakes.

@@ -19,8 +19,6 @@ from harness.processes import end, kill
 from harness.programs import echo_binary
 
 SERVERS, KILLS, APP = 3, 8, "127.0.0.1:8080"
-# Until the members have closed their idle connections for questions. A firewall that cuts one makes the next question fail.
-POOL_SECONDS = 30
 
 
 @dataclass
@@ -137,6 +135,16 @@ def seconds_to_remove(company: Company) -> float:
     return statistics.median(times)
 
 
+def cut_connection(company: Company) -> None:
+    """A firewall begins to drop the packets of a connection that the asker has kept from its last question."""
+    asker, victim = company.teams[0].client, company.teams[0].instances[0]
+    wait_for(lambda: not asker.get("/v1/mesh/status")["unanswered"], "all members answer", 60)
+    set_firewall(victim, f"ip saddr {asker.host.address} drop")
+    unanswered = asker.get("/v1/mesh/status")["unanswered"]
+    check(not unanswered, "the first status after a firewall has closed misses no member", unanswered)
+    set_firewall(victim, "accept")
+
+
 def stays_quiet(company: Company, seconds: int) -> None:
     company.new_log_lines()
     began, turn = time.monotonic(), 0
@@ -194,7 +202,7 @@ def main() -> None:
         without_udp(company, min(arguments.seconds, 70))
         usual = seconds_to_remove(company)
         company.until_healthy()
-        time.sleep(POOL_SECONDS)
+        cut_connection(company)
         company.isolate("reject" if arguments.reject else "drop")
         stays_quiet(company, arguments.seconds)
         isolated = seconds_to_remove(company)

@@ -18,15 +18,15 @@ from pathlib import Path
 from harness import processes
 from harness.checks import check
 from harness.network_mesh import OUTBOUND
-from week.life import joining
-from week.life.machine import Machine
-from week.life.promises import Promise
-from week.life.recovery import until_ready, until_store_is_whole
-from week.life.stage import run_in_world
-from week.life.status import diagnose, repeating, until_no_problems
-from week.life.world import World
-from week.members import EXIT_SECONDS
-from week.runs import rounds
+from random_operations.life import joining
+from random_operations.life.machine import Machine
+from random_operations.life.promises import Promise
+from random_operations.life.recovery import until_ready, until_store_is_whole
+from random_operations.life.stage import run_in_world
+from random_operations.life.status import diagnose, repeating, until_no_problems
+from random_operations.life.world import World
+from random_operations.members import EXIT_SECONDS
+from random_operations.runs import rounds
 
 NO_ERROR, CALLS_WORK = "a healthy mesh has no error", "no call fails"
 LONG_POLL = "/delay/20000"

@@ -14,12 +14,12 @@ from pathlib import Path
 from harness.checks import check, check_quietly
 from harness.needs import need_tools
 from harness.network_mesh import OUTBOUND
-from week.life import joining
-from week.life.machine import Machine
-from week.life.promises import Promise
-from week.life.stage import run_in_world
-from week.life.status import Diagnosis, diagnose, repeating, until_no_problems
-from week.life.world import World
+from random_operations.life import joining
+from random_operations.life.machine import Machine
+from random_operations.life.promises import Promise
+from random_operations.life.stage import run_in_world
+from random_operations.life.status import Diagnosis, diagnose, repeating, until_no_problems
+from random_operations.life.world import World
 
 # The packets that are dropped, for nftables.
 FAULTS = {"random": "numgen random mod 100 < 30", "large": "meta length > 1300"}
