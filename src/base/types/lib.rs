@@ -46,7 +46,7 @@ pub use idempotency_key::{IDEMPOTENCY_KEY, InvalidKey, idempotency_key};
 pub use identity::{IdentityError, NotServicePath, SERVER_SERVICE, ServicePath, SpiffeId, TrustDomain};
 pub use live::Live;
 pub use namespace_pattern::NamespacePattern;
-pub use operator::{Credential, OperatorKey, OperatorKeyError, sign};
+pub use operator::{Credential, OperatorKey, OperatorKeyError};
 pub use percent::percent_decode;
 pub use priority::Priority;
 pub use proxy_version::ProxyVersion;

@@ -48,7 +48,7 @@ impl OperatorKey {
 }
 
 /// Signs `message` with `token`; `None` if `token` is not a valid operator's token.
-pub fn sign(token: &str, message: &[u8]) -> Option<Vec<u8>> {
+fn sign(token: &str, message: &[u8]) -> Option<Vec<u8>> {
     key_pair(token).map(|pair| pair.sign(message).as_ref().to_vec())
 }
 

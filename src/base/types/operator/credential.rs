@@ -105,14 +105,6 @@ impl Credential {
         matches!(&self.proof, Proof::Request(request) if request.is_login())
     }
 
-    /// The token, if the client has sent it.
-    pub fn token(&self) -> Option<&Secret> {
-        match &self.proof {
-            Proof::Token(token) => Some(token),
-            Proof::Request(_) => None,
-        }
-    }
-
     /// Returns what goes with `message` in place of a signature; `None` for a token that is no operator's. Release 0.5
     /// accepts only that of the initial token, and takes the others for wrong signatures.
     pub fn endorse(&self, message: &[u8]) -> Option<Vec<u8>> {

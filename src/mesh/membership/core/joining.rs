@@ -147,12 +147,7 @@ impl Joining {
         std::mem::take(&mut self.steps)
     }
 
-    /// Whether a full state exchange with another member has taken place.
-    pub fn has_synced(&self) -> bool {
-        self.has_synced
-    }
-
-    /// Notes one that another member has begun.
+    /// Notes a full state exchange that another member has begun.
     pub fn note_synced(&mut self) {
         self.has_synced = true;
     }

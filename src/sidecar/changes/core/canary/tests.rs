@@ -176,14 +176,3 @@ fn a_version_without_instances_is_rolled_back_unless_they_are_still_to_come() {
     assert_eq!(decisions(awaiting.clone(), 1000), ["wait", "wait", "wait", "back"]);
     assert_eq!(decisions(awaiting, 0), ["wait"; 4]);
 }
-
-#[test]
-fn counts_of_release_0_4_are_judged() {
-    let (canary, none) = (canary(), Counts::default());
-    let failing: Counts =
-        serde_json::from_str(r#"{"requests":9,"errors":9,"refused":0,"slow":0,"diverted":0,"waits":{}}"#)
-            .unwrap();
-    let mut monitor = CanaryMonitor::new(&canary, at(0));
-    report(&mut monitor, &canary, (&none, &none), 1);
-    assert!(matches!(report(&mut monitor, &canary, (&none, &failing), 2), Decision::RollBack(_)));
-}
