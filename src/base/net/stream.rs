@@ -6,6 +6,7 @@ use std::{
     os::fd::AsFd,
     pin::Pin,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use tokio::{
@@ -100,6 +101,15 @@ impl Stream {
     pub fn unacknowledged(&self) -> Option<u32> {
         let tcp = self.tcp()?;
         SockDiag::new().ok()?.send_queue(tcp.local_addr().ok()?, tcp.peer_addr().ok()?)
+    }
+
+    /// Lets the kernel end a TCP connection when the peer's machine has not acknowledged written bytes for `limit`. Only for
+    /// small writes: it also ends the connection if the peer stops reading, and its buffer is full.
+    ///
+    /// # Errors
+    /// The kernel's error.
+    pub fn limit_silence(&self, limit: Option<Duration>) -> io::Result<()> {
+        self.tcp().map_or(Ok(()), |tcp| socket2::SockRef::from(tcp).set_tcp_user_timeout(limit))
     }
 
     /// The underlying TCP connection; `None` for a Unix socket.

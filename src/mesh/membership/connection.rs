@@ -323,6 +323,11 @@ impl Session {
         }
     }
 
+    /// See [`Stream::limit_silence`].
+    pub(super) fn limit_silence(&self, limit: Option<Duration>) -> io::Result<()> {
+        self.stream.limit_silence(limit)
+    }
+
     /// The connection, after its last message.
     pub(super) fn into_stream(self) -> Stream {
         self.stream

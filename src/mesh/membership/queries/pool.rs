@@ -4,6 +4,7 @@ use std::{
     collections::BTreeMap,
     fmt,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use tokio::sync::Semaphore;
@@ -68,11 +69,13 @@ impl Pool {
             Arc::clone(peer.turns.entry(topic).or_insert_with(|| Arc::new(Semaphore::new(MAX_PER_TOPIC))))
         };
         let _turn = turns.acquire().await;
+        let max_silence = (body.len() <= SMALL_QUERY).then_some(MAX_SILENCE);
         let request = SyncRequest::Query { topic: topic.to_owned(), body: body.into() };
         let kept = self.peers().get_mut(&key).and_then(|peer| peer.idle.pop());
         if let Some((session, _)) = kept
             && self.connector.is_current(&session)
             && has_proved(&session, member)
+            && session.limit_silence(max_silence).is_ok()
             && let Ok(answer) = self.exchange(session, member, &request).await
         {
             return answer;
@@ -173,3 +176,8 @@ impl From<CallError> for QueryError {
 
 /// Concurrent queries per member and topic, so that a slow topic leaves connections for others.
 const MAX_PER_TOPIC: usize = 4;
+/// A firewall may have begun to drop the packets of a kept connection. After this time without an acknowledgement, the query
+/// takes a new connection, which can go through a server. A member that is only slow to answer still acknowledges.
+const MAX_SILENCE: Duration = Duration::from_millis(400);
+/// Fits into the receive buffer of a member that does not read.
+const SMALL_QUERY: usize = 16 * 1024;
