@@ -87,8 +87,7 @@ fn linker_without_scripts() -> Option<&'static str> {
 
 /// Returns the script, which adds one section to the linker's default layout for the functions in the order.
 fn write_script(order: &str) -> io::Result<PathBuf> {
-    let mut script =
-        format!("SECTIONS {{ /* No linker scripts? Set {SWITCH}=off */ .text.ordered : {{\n");
+    let mut script = format!("SECTIONS {{ /* No linker scripts? Set {SWITCH}=off */ .text.ordered : {{\n");
     for name in order.lines() {
         // Functions marked as cold have a different section name.
         let _ = writeln!(script, "*(.text.{name} .text.unlikely.{name})");
