@@ -140,6 +140,8 @@ def cut_connection(company: Company) -> None:
     asker, victim = company.teams[0].client, company.teams[0].instances[0]
     wait_for(lambda: not asker.get("/v1/mesh/status")["unanswered"], "all members answer", 60)
     set_firewall(victim, f"ip saddr {asker.host.address} drop")
+    # Until the asker no longer repeats its last result.
+    time.sleep(1)
     unanswered = asker.get("/v1/mesh/status")["unanswered"]
     check(not unanswered, "the first status after a firewall has closed misses no member", unanswered)
     set_firewall(victim, "accept")
