@@ -115,8 +115,21 @@ async fn cell(mesh: &Mesh, party: Party, Row { table, request, .. }: &Row) -> &'
     }
 }
 
+/// One party for each way to be recognised: by a signature, by a certificate, and as a user of the machine.
+const CENTRAL: [Party; 3] = [Party::Reader, Party::Member, Party::LocalUser];
+
 #[tokio::test]
-async fn each_party_can_do_what_the_page_says_and_no_more() {
+async fn a_reader_a_member_and_a_local_user_can_do_what_the_page_says_and_no_more() {
+    assert_page_holds(|party| CENTRAL.contains(&party)).await;
+}
+
+#[tokio::test]
+#[ignore = "full level: takes a minute of CPU"]
+async fn each_other_party_can_do_what_the_page_says_and_no_more() {
+    assert_page_holds(|party| !CENTRAL.contains(&party)).await;
+}
+
+async fn assert_page_holds(is_tried: fn(Party) -> bool) {
     let mesh = Mesh::start().await;
     let mut differences = Vec::new();
     for row @ Row { table, request, .. } in &rows() {
@@ -125,7 +138,7 @@ async fn each_party_can_do_what_the_page_says_and_no_more() {
             && ![(Table::Admin, "GET /v1/raft/snapshot"), (Table::ReadKeys, "KEYSPACE/")]
                 .contains(&(*table, request));
         let parties = Party::ALL.into_iter().chain(has_commands.then_some(Party::OperatorInPod));
-        for party in parties.filter(|party| mesh.can_play(*party)) {
+        for party in parties.filter(|party| is_tried(*party) && mesh.can_play(*party)) {
             let (found, expected) = (cell(&mesh, party, row).await, row.cell(party));
             if found != expected {
                 differences.push(format!(
