@@ -67,15 +67,22 @@ fn paths(value: &Value, at: &str, into: &mut BTreeSet<String>) {
 async fn busy_sidecar(directory: &Directory, tls: &CertDir, app: &App) -> Sidecar {
     let gossip = free_address().to_string();
     let config = json!({
-        "service": { "name": "web", "address": app.endpoint() },
+        "service": {
+            "name": "web", "address": app.endpoint(), "tags": { "version": "v1" }, "concurrency": { "limit": 4 },
+        },
         "listeners": { "tcp": [{ "name": "db", "address": "127.0.0.1:0", "service": "db" }] },
         "services": {
-            "api": { "endpoints": [app.endpoint()], "tls": { "mode": "disabled" } },
+            "api": { "endpoints": [{ "address": app.endpoint(), "tags": { "version": "v1" } }],
+                "tls": { "mode": "disabled" } },
             "api-v2": { "endpoints": [app.endpoint()], "tls": { "mode": "disabled" } },
             "db": { "protocol": "tcp", "load_balancer": { "policy": "least_request" },
                 "endpoints": [app.endpoint()], "tls": { "mode": "disabled" } },
+            "idle": { "wait_for_instance": "100ms" },
         },
-        "routes": [{ "name": "all", "match": { "path_prefix": "/" }, "service": "api" }],
+        "routes": [
+            { "name": "idle", "match": { "path_prefix": "/idle" }, "service": "idle" },
+            { "name": "all", "match": { "path_prefix": "/" }, "service": "api" },
+        ],
         "intentions": { "rules": [{ "name": "a", "source": "*", "action": "allow" }] },
         "mesh": { "node": "n1", "bind": gossip, "join": [gossip], "gossip_key": KEY, "data_dir": directory.0.join("mesh") },
         "store": {
@@ -98,6 +105,8 @@ async fn busy_sidecar(directory: &Directory, tls: &CertDir, app: &App) -> Sideca
     assert_eq!(get(sidecar.outbound(), "h", "/").await.status, 200);
     // The caller has no certificate; the log names the rule that denied it.
     assert_eq!(get(sidecar.inbound(), "h", "/").await.status, 403);
+    // It waits in vain for an instance.
+    assert_eq!(get(sidecar.outbound(), "h", "/idle").await.status, 503);
     let file = directory.0.join("rollout.json");
     let routes = json!({ "y": { "match": { "path_prefix": "/y" }, "service": "api" } });
     fs::write(&file, json!({ "routes": routes, "rollout": { "every": "1h" } }).to_string())
@@ -145,9 +154,12 @@ async fn documents_metrics_and_logs_have_all_that_earlier_releases_had() {
         }
     }
 
-    let logged = eventually("both requests are in the access log", async || {
+    let logged = eventually("all requests are in the access log", async || {
         let lines = sidecar.access_log();
-        [200, 403].iter().all(|status| lines.iter().any(|line| line["status"] == *status)).then_some(lines)
+        [200, 403, 503]
+            .iter()
+            .all(|status| lines.iter().any(|line| line["status"] == *status))
+            .then_some(lines)
     })
     .await;
     let is_logged = |field: &str| logged.iter().any(|line| line.get(field).is_some());
