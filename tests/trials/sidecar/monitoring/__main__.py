@@ -36,6 +36,7 @@ NO_DATA = {
     "outrigger_queue_wait_seconds_sum": "this scenario of the demo has no limit",
     "outrigger_ca_copy_behind_seconds": "the demo's certificates are files",
     "outrigger_ca_superseded": "the demo's certificates are files",
+    "outrigger_expiring_timestamp_seconds": "nothing in the demo expires soon; the trial true_causes reads it",
 }
 # Alerts must be pending after the faults; they would fire minutes later. The others have only their cases for promtool.
 RAISED = {"OutriggerRequestsFail", "OutriggerGrpcCallsFail", "OutriggerRequestsDenied", "OutriggerServiceDown",
