@@ -49,6 +49,41 @@ async fn epoch(machine: &Machine) -> u64 {
     machine.json("/v1/raft").await["epoch"].as_u64().unwrap()
 }
 
+/// Restores `backup` of `original` on another machine, and starts that.
+async fn restored_beside(original: &Machine, backup: &str) -> Machine {
+    let mut server = Machine::empty("server");
+    server.succeed(&["raft", "snapshot", "restore", backup]).await;
+    server.edit(|text| text.replace(&format!("{}:", original.ip), &format!("{}:", server.ip)));
+    server.launch().await;
+    server
+}
+
+#[tokio::test]
+#[ignore = "full level: waits until a member is suspected"]
+async fn a_restored_server_takes_the_place_of_a_silent_one_for_good_but_not_of_one_that_answers() {
+    let safe = Directory::new();
+    let old = Machine::init("server", &[]).await;
+    let member = old.admit(&["api"], "api-1", &[]).await;
+    deny(&old, "saved", &member, &["saved"]).await;
+    wait_until_remembered(&old, &member).await;
+    let backup = save(&old, &safe, "backup").await;
+
+    let mut rehearsal = restored_beside(&old, &backup).await;
+    eventually("the rehearsal steps back", async || rehearsal.condition("member-is-copy").await).await;
+    deny(&old, "first", &member, &["saved", "first"]).await;
+    rehearsal.stop("KILL").await;
+
+    old.signal("STOP");
+    let restored = restored_beside(&old, &backup).await;
+    deny(&restored, "second", &member, &["saved", "second"]).await;
+    insist(&restored, &["intentions", "deny", "second", "--to", "api"]).await;
+    old.signal("CONT");
+    eventually("the old server steps back", async || old.condition("member-is-copy").await).await;
+    assert_ne!(old.run(&["intentions", "deny", "third", "--to", "api"]).await.code, 0);
+    deny(&restored, "fourth", &member, &["saved", "second", "fourth"]).await;
+    assert_eq!(restored.condition("member-is-copy").await, None);
+}
+
 #[tokio::test]
 async fn one_file_brings_back_a_server_in_another_directory_and_at_another_address() {
     let safe = Directory::new();

@@ -122,6 +122,13 @@ pub struct StoreRole {
     pub keyspaces: u32,
 }
 
+impl StoreRole {
+    /// How often its store was restored or recovered: the last 16 bits of the ID (ADR 0028).
+    pub fn epoch(&self) -> u64 {
+        self.founded.unwrap_or_default() & u64::from(u16::MAX)
+    }
+}
+
 /// Protocol of an application.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AppProtocol {

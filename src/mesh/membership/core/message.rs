@@ -96,7 +96,9 @@ pub struct Twin {
     /// Its gossip address.
     pub address: SocketAddr,
     /// Its first generation, and a random number. A copy of a data directory starts after the generation that is stored
-    /// there, so it is the later one whatever its clock says.
+    /// there, so it is the later one whatever its clock says. A restored server that members follow divides its
+    /// generation, which is a time since 1970, by its epoch plus one. It thus comes before the servers of earlier epochs, also
+    /// for release 0.5.
     pub start: (u64, u32),
     /// Whether it has given way to another process.
     pub is_copy: bool,

@@ -1,5 +1,6 @@
 //! Two processes with one member ID, as after a machine was cloned. The one that was there keeps its place: a member asks at
 //! the old address before it admits a newcomer, and if the two processes meet, the later one gives way until it is restarted.
+//! A restored server that the members already follow counts as the earlier one, because they never return to the old store.
 
 use std::{
     collections::BTreeMap,
@@ -8,6 +9,7 @@ use std::{
 };
 
 use super::{
+    fact::StoreRole,
     machine::Machine,
     message::{MemberInfo, SyncReply, SyncRequest, Twin},
     view::{JoinObstacle, JoinState, MemberId, MemberState, MembershipView},
@@ -185,11 +187,23 @@ impl Twins {
             id: machine.own_record().id,
             generation: machine.generation(),
             address: machine.address(),
-            start: self.start,
+            start: (self.start.0 / (followed_epoch(machine) + 1), self.start.1),
             is_copy: self.is_copy(),
             was_admitted: self.was_admitted,
         }
     }
+}
+
+/// How often the store of a server was restored, if another member has followed it there. Otherwise 0, so that a backup that is
+/// only tried out beside the running server does not displace it.
+fn followed_epoch(machine: &Machine) -> u64 {
+    let own = machine.own_record();
+    let Some(role @ StoreRole { is_server: true, founded: Some(store), .. }) = own.facts.store else {
+        return 0;
+    };
+    let mut others = machine.roster.records().filter(|other| other.id != own.id);
+    let is_followed = others.any(|other| other.facts.store.is_some_and(|role| role.founded == Some(store)));
+    if is_followed { role.epoch() } else { 0 }
 }
 
 /// Decides about `newcomer` after a [`Gate::Ask`]. Returns its refusal, or `None` if it may take the place of `id`.

@@ -21,7 +21,7 @@ use outrigger_process::{
 use outrigger_rpc::Refusal;
 use outrigger_rt::{clock, run_blocking};
 use outrigger_store::Store;
-use outrigger_store_core::key::Revision;
+use outrigger_store_core::{bootstrap::StoreId, key::Revision};
 use outrigger_types::RecordKind;
 
 /// Question to a member: status of the shared configuration.
@@ -185,7 +185,7 @@ pub async fn query_all(
     let query_member = |(member, facts): (Arc<Member>, Arc<Facts>)| async move {
         // Nobody calls it, whatever it allows.
         let is_revoked = is_for_change && calls.view().is_revoked(&member);
-        let result = if calls.shares_store(&facts) {
+        let result = if calls.shares_store(&facts) && !follows_later_epoch(&facts, store) {
             let body = request_for(state, &facts.service, request);
             Some(calls.ask(&member, STATUS_METHOD, &body, wait.max(NETWORK_MARGIN)).await)
         } else {
@@ -213,6 +213,12 @@ pub async fn query_all(
     items.push(if is_spared { SidecarStanding { state: ELSEWHERE.to_owned(), ..own } } else { own });
     items.sort_by(|one, other| one.node.cmp(&other.node));
     SidecarList { key, revision: revision.0, not_asked, items }
+}
+
+/// Whether the member has left this sidecar's store for a restored one, whose revisions are all higher.
+fn follows_later_epoch(facts: &Facts, own: Option<&Store>) -> bool {
+    let theirs = facts.store.and_then(|role| role.founded);
+    own.and_then(Store::id).zip(theirs).is_some_and(|(own, theirs)| StoreId(own).is_before(StoreId(theirs)))
 }
 
 async fn audience(state: &ProcessState, store: Option<&Store>, query: &SidecarsQuery) -> Audience {
