@@ -154,7 +154,7 @@ def the_dashboard_names_it(tab: Tab) -> None:
     tab.picture("versions-closed")
     page.get_by_role("link", name="3 versions of pay").click()
     page.locator(".node", has_text="pay v1").click()
-    tab.shows(tab.panel.get_by_role("row", name="3 degraded"), "v3", re.compile(r"\d{3}\sms|\d\ss"))
+    tab.shows(tab.panel.get_by_role("row", name="v3 3 degraded"), re.compile(r"\d{3}\sms|\d\ss"))
     tab.inspect("versions-open")
 
 
