@@ -268,14 +268,16 @@ def tenants() -> None:
               "  and a pod of another namespace does not", done)
     old, new = {"name": "api", "port": 80}, {"name": "api", "port": 81}
     try:
+        # The name of the header must not look secret, or every sidecar masks its value.
         apply("prod", route("HTTPRoute", "hidden", 80, {"backendRefs": [old]},
-                            {"matches": [{"headers": [{"name": "x-key", "value": "hidden-value"}]}], "backendRefs": [new]}))
-        until(lambda: count(call("prod/web", "http://api/", 1, "x-key=hidden-value"), r"200 api/\S+ 8081"), "the route applies")
+                            {"matches": [{"headers": [{"name": "x-lane", "value": "hidden-value"}]}], "backendRefs": [new]}))
+        until(lambda: count(call("prod/web", "http://api/", 1, "x-lane=hidden-value"), r"200 api/\S+ 8081"), "the route applies")
         for words in ("routes ls -o json", "kv export"):
-            check("hidden-value" in on_server(words) and "hidden-value" not in in_pod(words).stdout,
-                  f"`{words}` shows a pod no route of a namespace that it may not call")
+            check(until(lambda: "hidden-value" in on_server(words), words, 60), f"a server shows a route in `{words}`")
+            done = in_pod(words)
+            check(done.returncode == 0 and "hidden-value" not in done.stdout, "  and a pod that may not call it does not", done)
         apply("prod", allow("web.lodger", "api.prod"))
-        check(until(lambda: count(call("lodger/web", "http://api.prod/", 1, "x-key=hidden-value"), r"200 api/\S+ 8081"),
+        check(until(lambda: count(call("lodger/web", "http://api.prod/", 1, "x-lane=hidden-value"), r"200 api/\S+ 8081"),
                     "the route arrives"), "  and it follows the route once it may")
     finally:
         kubectl("delete -n prod httproute/hidden configmap/web.lodger-to-api.prod --ignore-not-found")
