@@ -1,6 +1,6 @@
 # The image of the sidecar, which can also write the rules that redirect connections: docker build -t outrigger .
 # Both base images are arguments, for closed networks. build/packages/package.py replaces the stage `build` with a built binary.
-ARG BUILD_IMAGE=docker.io/library/rust:1.95-slim-bookworm
+ARG BUILD_IMAGE=docker.io/library/rust:1.100-slim-bookworm
 ARG RUNTIME_IMAGE=docker.io/library/debian:bookworm-slim
 
 FROM ${BUILD_IMAGE} AS build

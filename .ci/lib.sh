@@ -107,6 +107,8 @@ begin() {
         if has "${tool%=*}"; then require "${tool%=*}"; fi
     done
     if has venv; then require pypi; fi
+    # Debian's Node.js is too old, so these are not among the tools.
+    if has node && has npm; then require node npm; fi
     if is_root; then require root; fi
     # Root in a container may lack the right.
     if is_root && unshare --net true 2>/dev/null; then require namespaces; fi

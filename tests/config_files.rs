@@ -39,7 +39,6 @@ fn parse(text: &str) -> Result<(Config, Findings), Findings> {
     config::parse("outrigger.yaml", text, &ProcessEnvironment)
 }
 
-#[expect(clippy::panic, reason = "the only caller is a test, and the findings are what it should show")]
 fn valid(text: &str) -> Config {
     let (bundle, warnings) =
         parse(text).unwrap_or_else(|errors| panic!("{}", errors.render_text(Style::Plain)));

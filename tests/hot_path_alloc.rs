@@ -1,8 +1,6 @@
 //! Counts the allocations per proxied request and limits them. A separate test binary, because a counting allocator
 //! applies to the whole process. Each sidecar runs alone in a child process of this binary.
 
-#![expect(clippy::unwrap_used, clippy::print_stdout, reason = "all of it is tests and their peers")]
-
 use std::{
     alloc::System,
     env, fs,

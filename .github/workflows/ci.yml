@@ -21,7 +21,7 @@ concurrency:
 
 env:
   # The scripts require their tools and root by themselves. With these, nothing else in the Rust tests is skipped either.
-  OUTRIGGER_REQUIRE: namespaces,tun,ipv6,local-address,sock-diag,readable-checkout,advisories
+  OUTRIGGER_REQUIRE: namespaces,tun,ipv6,local-address,sock-diag,readable-checkout,advisories,node,npm
 
 jobs:
   gate:
@@ -30,12 +30,15 @@ jobs:
     timeout-minutes: 30
     # Debian, root, and the right to create network namespaces.
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init --sysctl net.ipv6.conf.all.disable_ipv6=0
     steps:
       - uses: actions/checkout@v5
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: Swatinem/rust-cache@v2
+      - uses: actions/setup-node@v5
+        with:
+          node-version-file: tests/dashboard/package.json
       - run: .ci/run
 
   full:
@@ -43,7 +46,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # The cluster of the trials mounts overlays in /tmp, which therefore cannot be on the container's own overlay.
       options: --privileged --init --sysctl net.ipv6.conf.all.disable_ipv6=0 --volume /tmp
     steps:
@@ -53,6 +56,9 @@ jobs:
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: Swatinem/rust-cache@v2
+      - uses: actions/setup-node@v5
+        with:
+          node-version-file: tests/dashboard/package.json
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

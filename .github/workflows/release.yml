@@ -24,7 +24,7 @@ jobs:
       contents: read
     # Debian 12 for its glibc, and the right to mount, which buildah needs.
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5

@@ -21,7 +21,6 @@ fn codes(text: &str) -> Vec<String> {
     findings_of(text).iter().map(|finding| finding[..5].to_owned()).collect()
 }
 
-#[expect(clippy::unwrap_used, reason = "reading from memory does not fail")]
 fn text(content: &str) -> Text {
     Text::read("outrigger.yaml", content.as_bytes()).unwrap()
 }

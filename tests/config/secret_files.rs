@@ -19,7 +19,6 @@ impl Environment for Ending {
     }
 }
 
-#[expect(clippy::unwrap_used, reason = "the findings are what a failed test should show")]
 fn parse(more: &str, ending: &'static str) -> (Config, Findings) {
     config::parse("outrigger.yaml", &with(more), &Ending(ending)).unwrap()
 }

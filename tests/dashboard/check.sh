@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks the dashboard without a browser: format, eslint, types and size. Needs Node.js 18 and npm.
+# Checks the dashboard without a browser: format, eslint, types and size. Needs Node.js 26 and npm.
 # `--fix` formats the files first; `--install` only installs the tools.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -11,7 +11,7 @@ PATH=$PWD/$TOOLS/node_modules/.bin:$PATH
 exec {lock}<$TOOLS
 flock "$lock"
 if ! cmp -s $TOOLS/package-lock.json $TOOLS/node_modules/installed.json; then
-    npm ci --prefix $TOOLS --ignore-scripts --no-audit --no-fund --no-update-notifier
+    npm ci --prefix $TOOLS --engine-strict --ignore-scripts --no-audit --no-fund --no-update-notifier
     cp $TOOLS/package-lock.json $TOOLS/node_modules/installed.json
 fi
 flock --unlock "$lock"

@@ -21,7 +21,7 @@ pub(crate) fn queue_link(input: &[u8]) {
 
     let (mut queue, mut tickets, mut now) = (SlotQueue::new(LIMIT, 0), BTreeMap::new(), Mono::ZERO);
     let mut caller = CallerId { service: 1, instance: 0 };
-    for message in input.chunks_exact(MESSAGE_LEN).filter_map(|bytes| bytes.try_into().ok()) {
+    for &message in input.as_chunks::<MESSAGE_LEN>().0 {
         if let Some((id, answer)) = Answer::decode(message) {
             assert_eq!(Answer::decode(answer.encode(id)), Some((id, answer)));
         }

@@ -1,8 +1,6 @@
 //! What unit, simulation and process tests share: visible skips, seeds, the lock for clusters, free addresses and a
 //! frozen clock. Only a dev-dependency; it knows nothing of the product.
 
-#![expect(clippy::expect_used, reason = "a test says by panicking what is wrong")]
-
 mod address;
 mod cluster;
 mod frozen_clock;

@@ -11,7 +11,6 @@ pub fn seeds(all: u64) -> Vec<u64> {
 }
 
 /// Runs `check` with each of [`seeds`], and prints the seed with which it fails.
-#[expect(clippy::print_stderr, reason = "part of the output of the failed test")]
 pub fn for_each_seed(all: u64, check: impl Fn(u64)) {
     for seed in seeds(all) {
         if let Err(panic) = panic::catch_unwind(AssertUnwindSafe(|| check(seed))) {

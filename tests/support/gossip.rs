@@ -514,7 +514,7 @@ impl Mesh {
 
     fn send_state(&mut self, from: usize, to: usize, needs_reply: bool) {
         let state = Box::new(self.nodes[from].machine.local_state());
-        self.nodes[from].sent += postcard::to_allocvec(&state).unwrap().len() as u64;
+        self.nodes[from].sent += postcard::to_vec(&state).unwrap().len() as u64;
         let delay = self.random_duration(self.network.delay.clone());
         self.schedule(delay * 3, SimEvent::State { to, from, state, needs_reply });
     }

@@ -110,6 +110,5 @@ pub enum Propagation {
 
 /// The first bytes of `text`, at most `max_bytes`, cut at a character boundary.
 pub fn truncate_str(text: &str, max_bytes: usize) -> &str {
-    let end = (0..=max_bytes.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
-    &text[..end.unwrap_or_default()]
+    &text[..text.floor_char_boundary(max_bytes)]
 }

@@ -91,7 +91,7 @@ impl OpenRequests {
         if is_long {
             self.long.fetch_sub(1, Relaxed);
         }
-        let _ = self.recent.fetch_update(Relaxed, Relaxed, |recent| {
+        let _ = self.recent.try_update(Relaxed, Relaxed, |recent| {
             let age = ((recent >> GENERATION_SHIFT) as u16).wrapping_sub(began_in);
             let shift = (age < 2).then(|| u32::from(age) * COUNT_BITS)?;
             // The generations wrap, so a very old request may look recent.
@@ -119,7 +119,7 @@ impl OpenRequests {
         }
         if now.since(Mono::from_nanos(self.generation_began.load(Relaxed))) >= GENERATION {
             self.generation_began.store(now.as_nanos(), Relaxed);
-            let _ = self.recent.fetch_update(Relaxed, Relaxed, |recent| {
+            let _ = self.recent.try_update(Relaxed, Relaxed, |recent| {
                 let next =
                     (recent >> GENERATION_SHIFT).wrapping_add(1 + u64::from(was_still)) << GENERATION_SHIFT;
                 Some(if was_still { next } else { next | (recent & COUNT_MASK) << COUNT_BITS })

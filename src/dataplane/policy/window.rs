@@ -50,7 +50,7 @@ impl Window {
             return;
         }
         // Another thread may have been first. An event that is reported late, after a full round, counts for the later time.
-        let _ = bucket.fetch_update(Relaxed, Relaxed, |current| {
+        let _ = bucket.try_update(Relaxed, Relaxed, |current| {
             let is_later = current != 0 && Tick((current >> 32) as u32).age(tick.0) < 1 << 16;
             Some(if is_later { current + 1 } else { (u64::from(tick.0) << 32) | 1 })
         });
@@ -58,7 +58,7 @@ impl Window {
 
     /// Takes back an event that was counted at `tick`, unless its bucket is used for a later time by now.
     pub fn undo(&self, tick: Tick) {
-        let _ = self.0[tick.slot()].fetch_update(Relaxed, Relaxed, |current| {
+        let _ = self.0[tick.slot()].try_update(Relaxed, Relaxed, |current| {
             (current >> 32 == u64::from(tick.0) && current & u64::from(u32::MAX) > 0).then(|| current - 1)
         });
     }

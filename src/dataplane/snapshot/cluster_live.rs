@@ -95,7 +95,7 @@ impl ClusterLive {
 
     /// Takes one of the circuits that may still open; false if none is left.
     pub(super) fn may_open_circuit(&self) -> bool {
-        self.openable_circuits.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok()
+        self.openable_circuits.try_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok()
     }
 
     /// Attempts that were cancelled when their response was overdue; a counter.

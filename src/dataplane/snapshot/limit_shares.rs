@@ -115,7 +115,7 @@ impl ShareTable {
         };
         if key != Self::COMMON_KEY {
             let increment = |keys: usize| (keys < params.max_keys as usize).then_some(keys + 1);
-            self.keys.fetch_update(Relaxed, Relaxed, increment).ok()?;
+            self.keys.try_update(Relaxed, Relaxed, increment).ok()?;
         }
         Some(vacant.insert(ShareBucket::new(params, Share::equal(self.share().instances))))
     }

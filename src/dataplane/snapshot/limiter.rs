@@ -173,7 +173,7 @@ impl RateLimiter {
     fn reserve(&self) -> bool {
         let max_keys = self.params.max_keys as usize;
         let increment = |keys: usize| (keys < max_keys).then_some(keys + 1);
-        self.store.keys.fetch_update(Relaxed, Relaxed, increment).is_ok()
+        self.store.keys.try_update(Relaxed, Relaxed, increment).is_ok()
     }
 
     /// Number of keys in the table.

@@ -86,8 +86,9 @@ pub enum ArchiveError {
 
 /// Serializes a state with its header.
 pub(super) fn encode(header: &ArchiveHeader, kv: &Kv) -> Vec<u8> {
+    let mut bytes = MAGIC.to_vec();
     // Writing to memory does not fail. If it did, the bytes would be detected as damaged.
-    let mut bytes = postcard::to_extend(header, MAGIC.to_vec()).unwrap_or_default();
+    postcard::to_extend(header, &mut bytes).unwrap_or_default();
     bytes.extend_from_slice(&kv.to_bytes());
     let digest = digest(&bytes);
     bytes.extend_from_slice(digest.as_bytes());

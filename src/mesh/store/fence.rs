@@ -155,7 +155,8 @@ fn wrong_store(own: StoreId, target: StoreId) -> Refusal {
 
 /// Serializes a message. This does not fail for messages created by this process.
 fn encode_with_id(store: u64, message: &impl Serialize) -> Bytes {
-    postcard::to_extend(message, store.to_be_bytes().to_vec()).unwrap_or_default().into()
+    let mut bytes = store.to_be_bytes().to_vec();
+    postcard::to_extend(message, &mut bytes).map(|()| bytes).unwrap_or_default().into()
 }
 
 #[cfg(test)]

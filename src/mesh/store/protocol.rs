@@ -213,12 +213,12 @@ impl From<&Scan> for Query {
 
 /// Serializes a message. This does not fail for messages created by this process.
 pub(super) fn write<T: Serialize>(value: &T) -> bytes::Bytes {
-    postcard::to_allocvec(value).unwrap_or_default().into()
+    postcard::to_vec(value).unwrap_or_default().into()
 }
 
 /// Serializes a record on disk, after a byte for the version of its format.
 pub(super) fn write_record(format: u8, value: &impl Serialize) -> io::Result<Vec<u8>> {
-    postcard::to_extend(value, vec![format]).map_err(io::Error::other)
+    postcard::to_vec(&(format, value)).map_err(io::Error::other)
 }
 
 /// Parses a record on disk; `None` if it is not valid or has another format.

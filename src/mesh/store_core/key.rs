@@ -100,7 +100,7 @@ mod tests {
         for text in ["", "a\nb", "a\0", &"k".repeat(MAX_KEY + 1)] {
             assert_eq!(Key::new(text), Err(KeyError));
         }
-        let bytes = postcard::to_allocvec("a\tb").unwrap();
+        let bytes = postcard::to_vec("a\tb").unwrap();
         assert!(postcard::from_bytes::<Key>(&bytes).is_err());
     }
 }

@@ -303,9 +303,8 @@ fn diagnostic(
 
 /// Clamps the span to the text and to character boundaries.
 fn clamp_to_chars(span: Span, text: &str) -> Range<usize> {
-    let boundary = |at: usize| (at.min(text.len())..=text.len()).find(|at| text.is_char_boundary(*at));
-    let start = boundary(span.start).unwrap_or(text.len());
-    start..boundary(span.end).unwrap_or(text.len()).max(start)
+    let start = text.ceil_char_boundary(span.start);
+    start..text.ceil_char_boundary(span.end).max(start)
 }
 
 /// Shortens text to one line, in which invisible characters are escaped.

@@ -120,6 +120,7 @@ macro_rules! keys {
         $(later [$($later:literal),*];)?
     ) => {
         pub(crate) static $table: $crate::keys::Table<$params> = {
+            #[allow(clippy::unneeded_wildcard_pattern, reason = "checks that the fields exist, also before a `..`")]
             const _: fn($params) = |$params { $($($field: _,)?)* $($($rest)+)? }| {};
             $crate::keys::keys! {
                 static SECTION = $name, $example { $($key $(; aliases [$($alias),*])?,)* }

@@ -40,8 +40,7 @@ impl<'t> Lines<'t> {
 
     /// Returns the position of a byte offset; an offset after the text or inside a character is rounded down.
     pub(super) fn position(&self, offset: usize) -> Position {
-        let offset =
-            (0..=offset.min(self.text.len())).rev().find(|at| self.text.is_char_boundary(*at)).unwrap_or(0);
+        let offset = self.text.floor_char_boundary(offset);
         let line = self.starts.partition_point(|start| *start <= offset);
         let start = self.starts.get(line - 1).copied().unwrap_or(0);
         let column = self.text.get(start..offset).map_or(0, |before| before.chars().count()) + 1;

@@ -377,6 +377,13 @@ mod tests {
         assert_eq!(quoted_length("'it''s' # 'x'", b'\''), "'it''s'".len());
     }
 
+    /// The specification forbids this, but every release has read it.
+    #[test]
+    fn a_quoted_list_item_may_continue_without_indentation() {
+        let read = read("names:\n  - \"a\n  b\"\n", &mut Report::default());
+        assert!(read.is_some());
+    }
+
     #[test]
     fn substituted_text_is_a_number_or_a_truth_value_only_if_yaml_says_so() {
         assert_eq!(resolve_plain("12"), Kind::Unsigned(12));

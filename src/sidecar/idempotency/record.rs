@@ -59,7 +59,7 @@ impl Record {
     /// Returns the value for the store.
     pub fn encode(&self) -> Bytes {
         // Writing to memory does not fail. If it did, the key would count as run.
-        postcard::to_extend(self, vec![FORMAT]).unwrap_or_default().into()
+        postcard::to_vec(&(FORMAT, self)).unwrap_or_default().into()
     }
 
     /// Reads a value of the store; `None` if it is not a record in this format.

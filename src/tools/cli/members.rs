@@ -145,7 +145,7 @@ fn watch(args: &MembersArgs) -> Result<(), Failure> {
             Err(error) if !has_succeeded => return Err(error.into()),
             Err(error) if is_terminal => format!("error: {error}\n"),
             Err(error) => {
-                Failure::from(error).report();
+                let _ = Failure::from(error).report();
                 String::new()
             }
         };

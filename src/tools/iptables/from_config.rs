@@ -72,7 +72,7 @@ pub(super) fn desired_rules(args: &RuleArgs, warnings: &mut Vec<String>) -> Resu
         if let (None, Some((_, ports))) = (&args.inbound_ports, &mut desired.inbound) {
             *ports = ports_to_serve(&bundle, is_strict);
             if is_strict && has_open_dns(&bundle) {
-                desired.skip_inbound = desired.skip_inbound.with([DNS_PORT..=DNS_PORT]);
+                desired.skip_inbound = desired.skip_inbound.with(Ports::one(DNS_PORT).0);
             }
         }
     }
@@ -221,7 +221,7 @@ fn ports_to_serve(bundle: &Config, closes_others: bool) -> InboundPorts {
     let passes = bundle.listeners.inbound.as_ref().is_some_and(|listener| listener.passthrough);
     match &bundle.directory.local.address {
         Some(EndpointAddress::Tcp(application)) if passes && !closes_others => {
-            InboundPorts::Only(Ports::new([application.port()..=application.port()]))
+            InboundPorts::Only(Ports::one(application.port()))
         }
         Some(EndpointAddress::Tcp(_) | EndpointAddress::Unix(_)) | None => InboundPorts::All,
     }

@@ -25,6 +25,10 @@ impl Ports {
         Self(merged)
     }
 
+    pub(super) fn one(port: u16) -> Self {
+        Self::new(std::iter::once(port..=port))
+    }
+
     pub(super) fn contains(&self, port: u16) -> bool {
         self.0.iter().any(|range| range.contains(&port))
     }

@@ -277,7 +277,7 @@ impl RedirectRules {
                     vec![RuleMatch::ForCaller],
                 ));
             }
-            let application = self.application.map(|to| (to.ip(), Ports::new([to.port()..=to.port()])));
+            let application = self.application.map(|to| (to.ip(), Ports::one(to.port())));
             // Connections for the application are not passed through, so this is not needed if only its port is
             // redirected.
             let only = application.as_ref().map(|(_, port)| InboundPorts::Only(port.clone()));

@@ -28,7 +28,7 @@ from harness.processes import end, kill
 from harness.programs import TARGET, TRIALS, echo_app, outrigger_binary
 
 GUIDE = (TRIALS.parents[1] / "docs/guides/operate/tasks.md").read_text(encoding="utf-8")
-PROVIDER_PACKAGE = "oidc-provider@8.8.1"
+PROVIDER_PACKAGE = "oidc-provider@9.17.0"
 # Only a broken program reaches it.
 SECONDS = 180
 

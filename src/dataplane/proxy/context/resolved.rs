@@ -51,7 +51,7 @@ impl ResolvedHosts {
     /// Like [`Self::last_address`], unless the last attempt to connect there has failed.
     pub(crate) fn working_address(&self, authority: &str) -> Option<SocketAddr> {
         self.read(authority, |host| {
-            Some(host.connection.destination).filter(|_| !host.connection.is_unreachable())
+            (!host.connection.is_unreachable()).then_some(host.connection.destination)
         })
     }
 

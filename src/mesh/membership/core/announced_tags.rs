@@ -106,6 +106,6 @@ mod tests {
         let (service, keys) = (long.as_str().into(), vec![u32::MAX; MAX_KEYS]);
         let facts = Facts { service, keys, tags, ..fact::tests::facts(&long) };
         // The rest is for IPv6 addresses, the version of the facts, and the probe that carries them.
-        assert!(postcard::to_allocvec(&facts).unwrap().len() + 300 <= MAX_PACKET);
+        assert!(postcard::to_vec(&facts).unwrap().len() + 300 <= MAX_PACKET);
     }
 }

@@ -246,7 +246,7 @@ pub(crate) mod tests {
     #[test]
     fn facts_read_back_as_they_were_written() {
         let facts = facts("web-1");
-        let bytes = postcard::to_allocvec(&facts).unwrap();
+        let bytes = postcard::to_vec(&facts).unwrap();
         assert!(bytes.len() < 96, "{}", bytes.len());
         assert_eq!(postcard::from_bytes::<Facts>(&bytes).unwrap(), facts);
     }
@@ -266,7 +266,7 @@ pub(crate) mod tests {
         for (at, corrupt) in corruptions.iter().enumerate() {
             let mut facts = facts("web-1");
             corrupt(&mut facts);
-            let bytes = postcard::to_allocvec(&facts).unwrap();
+            let bytes = postcard::to_vec(&facts).unwrap();
             assert!(postcard::from_bytes::<Facts>(&bytes).is_err(), "{at}");
         }
     }

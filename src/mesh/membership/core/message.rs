@@ -196,7 +196,7 @@ pub enum SyncReply {
 /// Encodes a message.
 pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
     // Cannot fail: the buffer is in memory, and all types are serializable.
-    postcard::to_allocvec(message).unwrap_or_default()
+    postcard::to_vec(message).unwrap_or_default()
 }
 
 /// Decodes a message. Memory use is proportional to the length of `message`, whatever lengths it contains.

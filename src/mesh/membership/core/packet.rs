@@ -116,7 +116,7 @@ impl Item {
     /// Encodes the item.
     pub fn encode(&self) -> Vec<u8> {
         // Cannot fail: the buffer is in memory, and all types are serializable.
-        postcard::to_allocvec(self).unwrap_or_default()
+        postcard::to_vec(self).unwrap_or_default()
     }
 }
 
@@ -143,7 +143,7 @@ pub(super) struct Fingerprint {
 
 impl Fingerprint {
     pub(super) fn of(record: &FactRecord) -> Self {
-        Self::of_bytes(&postcard::to_allocvec(&(FACT_KIND, record)).unwrap_or_default())
+        Self::of_bytes(&postcard::to_vec(&(FACT_KIND, record)).unwrap_or_default())
     }
 
     fn of_bytes(item: &[u8]) -> Self {
@@ -365,7 +365,7 @@ mod tests {
             }
             let address = ([10, 0, 0, 1], 7946).into();
             let seen = MemberDigest { id, generation, address, incarnation, standing: SwimState::Alive };
-            let seen = postcard::to_allocvec(&seen).unwrap();
+            let seen = postcard::to_vec(&seen).unwrap();
             assert_eq!(postcard::from_bytes::<MemberDigest>(&seen).is_ok(), is_read, "{generation}");
         }
     }

@@ -57,7 +57,7 @@ impl Removals {
 impl Order {
     fn signed_bytes(&self) -> Vec<u8> {
         // Cannot fail: the buffer is in memory.
-        postcard::to_allocvec(&("outrigger removal", &self.machine, &self.old_keys, &self.new_key))
+        postcard::to_vec(&("outrigger removal", &self.machine, &self.old_keys, &self.new_key))
             .unwrap_or_default()
     }
 }

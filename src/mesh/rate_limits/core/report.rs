@@ -44,7 +44,7 @@ impl Report {
     /// Encodes the report, with at most 25 bytes per row.
     pub fn encode(&self) -> Vec<u8> {
         // Cannot fail: the buffer is in memory.
-        postcard::to_allocvec(self).unwrap_or_default()
+        postcard::to_vec(self).unwrap_or_default()
     }
 
     /// Decodes a report. Ignores bytes after it, where a later release may add fields.

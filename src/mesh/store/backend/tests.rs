@@ -55,7 +55,7 @@ impl StorageBackend for Failing {
 
     fn apply(&self, batch: Batch, durability: Durability) -> io::Result<()> {
         let left =
-            self.left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| Some(left.saturating_sub(1)));
+            self.left.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| Some(left.saturating_sub(1)));
         if left == Ok(1) {
             return Err(io::Error::new(io::ErrorKind::StorageFull, "no room is left on the disk"));
         }

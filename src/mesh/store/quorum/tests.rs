@@ -59,7 +59,7 @@ fn records_of_a_later_release_are_reported_and_all_others_are_loaded() {
     let backend = backend();
     let stamp = Stamp { ms: 5, count: 1, writer: 9 };
     let record = Record { stamp, op: OpId { client: 3, sequence: 4 }, value: Some("v".into()) };
-    let mut longer = postcard::to_extend(&record, vec![1]).unwrap();
+    let mut longer = postcard::to_vec(&(1_u8, &record)).unwrap();
     longer.extend(b"and what was added");
     let mut batch = Batch::default();
     batch.put(Table::Log, b"rspace/1".to_vec(), vec![99, 1, 2]);

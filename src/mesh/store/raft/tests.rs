@@ -562,7 +562,7 @@ fn a_message_with_too_many_entries_or_commands_is_rejected_before_allocation() {
     short.extend_from_slice(&[0xff, 0xff, 0xff, 0xff, 0x0f]);
     assert!(read_append(&short).is_none());
 
-    let commands = |count| postcard::to_allocvec(&Proposal(vec![command(1, "a", 1); count])).unwrap();
+    let commands = |count| postcard::to_vec(&Proposal(vec![command(1, "a", 1); count])).unwrap();
     assert!(postcard::from_bytes::<Proposal>(&commands(4096)).is_ok());
     assert!(postcard::from_bytes::<Proposal>(&commands(4097)).is_err());
 }

@@ -258,7 +258,7 @@ impl DiskManager {
         };
         // Report the failure before cleaning up.
         let is_expected = problem.trouble == DiskProblem::Joining && !self.seeds.borrow().knew_store;
-        meters.set_disk_problem(Some(problem.clone()).filter(|_| !is_expected));
+        meters.set_disk_problem((!is_expected).then(|| problem.clone()));
         quorum.set_server(None);
         self.inbox.swap(None.into());
         if let Some(node) = node {

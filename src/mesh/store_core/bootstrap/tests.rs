@@ -333,7 +333,7 @@ fn a_restart_forgets_neither_promise_nor_vote_nor_ballot() {
     answer(&mut two, 4, propose(9, 4), at(0));
     let emitted = receive(&mut two, 4, confirm(9, 4, &proposal), at(0));
     let Some(Output::Persist { promise, .. }) = emitted.first() else { panic!("{emitted:?}") };
-    let bytes = postcard::to_allocvec(promise).unwrap();
+    let bytes = postcard::to_vec(promise).unwrap();
     let promise: Promise = postcard::from_bytes(&bytes).unwrap();
     let mut two = node(2, true, DiskState { promise, store: None });
     assert_eq!(refusal(answer(&mut two, 1, propose(8, 1), at(0))), BallotRejection::Bound(ballot(9, 4)));
@@ -419,7 +419,7 @@ fn a_member_list_has_one_three_or_five_sorted_distinct_nodes() {
     for nodes in [&[][..], &[1, 2], &[1, 1, 2], &[3, 2, 1], &[1, 2, 3, 4, 5, 6]] {
         assert_eq!(Members::try_from(nodes.to_vec()), Err(MembersError), "{nodes:?}");
     }
-    let bytes = postcard::to_allocvec(&vec![3_u64, 2, 1]).unwrap();
+    let bytes = postcard::to_vec(&vec![3_u64, 2, 1]).unwrap();
     assert!(postcard::from_bytes::<Members>(&bytes).is_err());
     assert_eq!(Expect::from_count(2), None);
     assert_eq!(Expect::from_count(5).map(Expect::count), Some(5));

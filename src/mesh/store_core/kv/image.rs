@@ -69,9 +69,8 @@ impl Kv {
             forgotten: self.history.compacted,
             changes: &self.history.changes,
         };
-        let mut bytes = vec![FORMAT];
         // Writing to memory does not fail. If it did, the bytes would be detected as damaged.
-        bytes = postcard::to_extend(&image, bytes).unwrap_or_default();
+        let mut bytes = postcard::to_vec(&(FORMAT, &image)).unwrap_or_default();
         let checksum = xxh64(&bytes, 0);
         bytes.extend_from_slice(&checksum.to_le_bytes());
         bytes

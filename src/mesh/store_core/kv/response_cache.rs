@@ -111,12 +111,12 @@ fn encode(result: &CommandResult) -> Vec<u8> {
     if read_bytes(result) <= MAX_RESPONSE_SIZE {
         // Writing to memory does not fail. If it did, empty bytes would be no valid response, and the write would be
         // applied again.
-        let bytes = postcard::to_allocvec(result).unwrap_or_default();
+        let bytes = postcard::to_vec(result).unwrap_or_default();
         if bytes.len() <= MAX_RESPONSE_SIZE {
             return bytes;
         }
     }
-    postcard::to_allocvec(&without_reads(result)).unwrap_or_default()
+    postcard::to_vec(&without_reads(result)).unwrap_or_default()
 }
 
 fn read_bytes(result: &CommandResult) -> usize {

@@ -51,7 +51,7 @@ impl Peer {
 
     /// The server has all records up to `batch` on disk.
     pub(super) fn mark_all_synced(&mut self, batch: u64) {
-        let at = Some(self.compare_start.1).filter(|_| batch == self.compare_start.0);
+        let at = (batch == self.compare_start.0).then_some(self.compare_start.1);
         self.mark_synced(0..LEAVES, LeafSync { batch: Some(batch), at });
     }
 

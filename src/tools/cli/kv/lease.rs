@@ -97,7 +97,7 @@ fn keep_alive(args: &KeepAliveArgs) -> Result<(), Failure> {
             Err(error)
                 if expires_at.is_some_and(|expires_at| clock::now() < expires_at) && error.is_retryable() =>
             {
-                Failure::from(error).report();
+                let _ = Failure::from(error).report();
                 RETRY_DELAY
             }
             Err(error) => return Err(error.into()),

@@ -65,7 +65,7 @@ pub(super) fn watch(args: &WatchArgs) -> Result<(), Failure> {
             }
             Err(error) if has_connected && error.is_retryable() => {
                 if !is_disconnected {
-                    Failure::from(error).report();
+                    let _ = Failure::from(error).report();
                 }
                 is_disconnected = true;
                 std::thread::sleep(RETRY_DELAY);

@@ -40,10 +40,8 @@ pub(super) async fn can_call(mesh: &Mesh, party: Party, method: &str, subject: &
     // The ID of any store, and a request that changes nothing.
     let body = Bytes::from(match method {
         "store/order" => [&[0; 8][..], &[1, 1, 1, b'x']].concat(),
-        "store/founding" => {
-            postcard::to_allocvec(&Message::Abandon { ballot: Ballot { round: 0, proposer: 0 } })
-                .expect("a message")
-        }
+        "store/founding" => postcard::to_vec(&Message::Abandon { ballot: Ballot { round: 0, proposer: 0 } })
+            .expect("a message"),
         _ => vec![0; 8],
     });
     is_let_through(mesh, party, if is_for_server { "mesh-server" } else { subject }, method, body).await
@@ -53,13 +51,13 @@ pub(super) async fn can_call(mesh: &Mesh, party: Party, method: &str, subject: &
 pub(super) async fn reads_and_writes_as_operator(mesh: &Mesh, party: Party) -> [bool; 2] {
     let key = |text| Key::new(text).expect("a key");
     // The first kind of query, at the first level.
-    let query = postcard::to_allocvec(&([0_u8; 8], 0_u8, key("outrigger/ca/changed"), 0_u8));
+    let query = postcard::to_vec(&([0_u8; 8], 0_u8, key("outrigger/ca/changed"), 0_u8));
     let request =
         Request::Transact(Transaction::put(key("outrigger/machines/any"), "{}".into(), Lifetime::Forever));
     let op = OpId { client: fastrand::u64(1..), sequence: 1 };
     let command =
-        postcard::to_allocvec(&([0_u8; 8], Command { op, at_ms: now_ms(), author: "a".into(), request }));
-    let send = async |method, body: postcard::Result<Vec<u8>>| {
+        postcard::to_vec(&([0_u8; 8], Command { op, at_ms: now_ms(), author: "a".into(), request }));
+    let send = async |method, body: Result<Vec<u8>, postcard::SerializerError<_, _>>| {
         is_let_through(mesh, party, "mesh-server", method, body.expect("a message").into()).await
     };
     [send("store/query", query).await, send("store/command", command).await]

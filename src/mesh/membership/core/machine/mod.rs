@@ -196,7 +196,7 @@ impl Machine {
                 dst: member.clone(),
                 message: Message::Gossip,
             };
-            let mut packet = packet::with_swim(&postcard::to_allocvec(&header).unwrap_or_default());
+            let mut packet = packet::with_swim(&postcard::to_vec(&header).unwrap_or_default());
             packet.extend(&fact);
             self.hooks.out.push(Output::Send { to: member.address, packet });
         }

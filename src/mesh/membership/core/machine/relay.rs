@@ -22,7 +22,7 @@ impl Machine {
         self.rng.shuffle(&mut servers);
         for (id, status) in servers.into_iter().take(ASKED_SERVERS) {
             let server = Identity { id, generation: status.generation, address: status.address };
-            if let Ok(swim) = postcard::to_allocvec(&Header { dst: server.clone(), ..request.clone() }) {
+            if let Ok(swim) = postcard::to_vec(&Header { dst: server.clone(), ..request.clone() }) {
                 self.hooks.send(&server, &swim, None);
             }
         }
@@ -41,8 +41,7 @@ impl Machine {
             return;
         };
         // The first incarnation refutes no suspicion of that member.
-        if let Ok(swim) = postcard::to_allocvec(&Header { src: relay.clone(), src_incarnation: 0, ..answer })
-        {
+        if let Ok(swim) = postcard::to_vec(&Header { src: relay.clone(), src_incarnation: 0, ..answer }) {
             let _ = self.swim.handle_data(&swim, &mut self.hooks);
         }
     }

@@ -52,8 +52,8 @@ mod tests {
     /// Returns the header of a message, and the states of two members after it.
     fn message(message: Message<Identity>) -> (Vec<u8>, Vec<u8>) {
         let header = Header { src: identity(1), src_incarnation: 0, dst: identity(2), message };
-        let members = [3, 4].map(|id| postcard::to_allocvec(&foca::Member::alive(identity(id))).unwrap());
-        (postcard::to_allocvec(&header).unwrap(), [&[0, 2][..], &members.concat()].concat())
+        let members = [3, 4].map(|id| postcard::to_vec(&foca::Member::alive(identity(id))).unwrap());
+        (postcard::to_vec(&header).unwrap(), [&[0, 2][..], &members.concat()].concat())
     }
 
     #[test]
@@ -81,8 +81,8 @@ mod tests {
     fn an_out_of_range_generation_invalidates_the_whole_message() {
         let late = |generation| Identity { generation, ..identity(3) };
         let scanned = |src: Identity, dst, message, updates: Identity| {
-            let head = postcard::to_allocvec(&Header { src, src_incarnation: 0, dst, message }).unwrap();
-            let updates = postcard::to_allocvec(&foca::Member::alive(updates)).unwrap();
+            let head = postcard::to_vec(&Header { src, src_incarnation: 0, dst, message }).unwrap();
+            let updates = postcard::to_vec(&foca::Member::alive(updates)).unwrap();
             scan(&[&head[..], &[0, 1], &updates].concat()).is_ok()
         };
         for (generation, is_read) in [(MAX_GENERATION, true), (MAX_GENERATION + 1, false)] {

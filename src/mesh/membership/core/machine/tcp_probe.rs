@@ -34,7 +34,7 @@ impl Machine {
             dst: self.swim.identity().clone(),
             message: Message::Ack(number),
         };
-        if let Ok(swim) = postcard::to_allocvec(&answer) {
+        if let Ok(swim) = postcard::to_vec(&answer) {
             let _ = self.swim.handle_data(&swim, &mut self.hooks);
         }
         self.hooks.unanswered.insert(id);

@@ -179,7 +179,7 @@ impl Machine {
         let batch = self.last_change();
         let Some(peer) = self.peers.get_mut(&from) else { return };
         // The first release sends its digests without waiting for its disk.
-        let batch = Some(batch).filter(|_| peer.release >= Some(2));
+        let batch = (peer.release >= Some(2)).then_some(batch);
         peer.mark_synced(tree.matching(leaves), LeafSync { batch, at: Some(self.now.mono) });
         peer.next_compare = self.now.mono.after(self.rules.retry_delay);
         let (first, mut after) = std::mem::take(&mut peer.cursor);

@@ -53,9 +53,9 @@ fn a_merkle_leaf_with_more_keys_than_one_batch_is_compared_completely() {
     let names: Vec<Key> = names.take(9_000).collect();
     let mut world = lossless_world(3, 3, Rules { max_bytes: 8 << 20, ..rules() });
     (0..3).for_each(|at| world.crash(at));
-    for at in 0..3 {
+    for server in &mut world.servers {
         let records = names.iter().zip(0..).map(|(name, number)| (name.clone(), record(number)));
-        world.servers[at].disk.records = records.collect();
+        server.disk.records = records.collect();
     }
     let last = names.last().unwrap();
     world.servers[2].disk.records.remove(last);

@@ -39,11 +39,11 @@ enum Word {
 
 /// Returns `packet` as such a server parses it. It rejects a whole packet with an unknown message.
 pub(super) fn as_parsed(packet: &Now) -> Now {
-    let bytes = postcard::to_allocvec(packet).unwrap();
+    let bytes = postcard::to_vec(packet).unwrap();
     let (read, rest): (Packet, _) =
         postcard::take_from_bytes(&bytes).expect("the first release must be able to parse the packet");
     assert!(rest.is_empty());
-    let mut again = Now::read(&postcard::to_allocvec(&read).unwrap()).unwrap();
+    let mut again = Now::read(&postcard::to_vec(&read).unwrap()).unwrap();
     assert_eq!(again, *packet);
     again.before.retain(|(members, _)| !members.is_empty());
     again
@@ -69,11 +69,11 @@ fn a_packet_without_a_release_number_counts_as_the_first_release() {
 #[test]
 fn additions_of_a_later_release_are_skipped_without_losing_earlier_messages() {
     let known = packet(vec![Message::Ping, Message::Stored { id: 7 }]);
-    let mut longer = postcard::to_allocvec(&known).unwrap();
+    let mut longer = postcard::to_vec(&known).unwrap();
     longer.extend(b"what was added");
     assert_eq!(Now::read(&longer), Some(known.clone()));
     let mut more = packet(vec![Message::Ping, Message::Stored { id: 7 }, Message::Pong, Message::Ping]);
-    let mut bytes = postcard::to_allocvec(&more).unwrap();
+    let mut bytes = postcard::to_vec(&more).unwrap();
     let at = bytes.len() - 2;
     // An unknown message of a later release.
     bytes[at] = 120;

@@ -86,7 +86,7 @@ impl Disk {
             self.records.iter().map(|(key, record)| DiskChange::Record(key.clone(), Some(record.clone())));
         let hints = self.hints.iter().map(|(number, hint)| DiskChange::Hint(*number, Some(hint.clone())));
         let ops = self.ops.iter().map(|(op, seen)| DiskChange::Op(*op, Some(*seen)));
-        let ring = Some(DiskChange::Ring(self.ring.clone())).filter(|_| !self.ring.is_empty());
+        let ring = (!self.ring.is_empty()).then(|| DiskChange::Ring(self.ring.clone()));
         let rest = ring.into_iter().chain(self.together.map(DiskChange::MajorityContact));
         Loaded(records.chain(hints).chain(ops).chain(rest).collect())
     }
@@ -256,7 +256,7 @@ impl World {
     fn send(&mut self, at: usize, to: u64, packet: &Packet) {
         let Some(to) = self.servers.iter().position(|server| server.id == to) else { return };
         // Serialize it like for the network.
-        let mut packet = Packet::read(&postcard::to_allocvec(packet).unwrap()).unwrap();
+        let mut packet = Packet::read(&postcard::to_vec(packet).unwrap()).unwrap();
         if self.servers[at].is_first_release {
             packet = released::as_sent(packet);
         }

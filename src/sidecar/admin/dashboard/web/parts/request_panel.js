@@ -84,7 +84,7 @@ function hopItem({ hop, depth, is_cause, is_inferred }, longest) {
     hop.timer && `${hop.timer} ran out`,
     hop.not_retried && `not retried: ${reasonText(hop.not_retried)}`,
   ];
-  /** @type {[keyof PHASES, number][]} */
+  /** @type {[keyof typeof PHASES, number][]} */
   const parts = [
     ["send", hop.send_ms - hop.queue_ms],
     ["wait", hop.wait_ms],
