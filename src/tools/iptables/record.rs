@@ -149,10 +149,35 @@ pub(super) fn purge() -> io::Result<()> {
 
 /// Replaces a file with one that the sidecar can read from its first moment, whatever the umask is.
 pub(super) fn publish(path: &Path, content: &[u8]) -> io::Result<()> {
-    let draft = path.with_extension("draft");
+    // The record and the result of its test differ only in their extensions, and are written under different locks.
+    let draft = path.with_added_extension("draft");
     let mut file = File::create(&draft)?;
     file.set_permissions(Permissions::from_mode(0o644))?;
     file.write_all(content)?;
     file.sync_all()?;
     fs::rename(draft, path)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use super::*;
+
+    #[test]
+    fn a_record_and_the_result_of_its_test_can_be_written_at_once() {
+        let stem = std::env::temp_dir().join(format!("outrigger-record-{}", std::process::id()));
+        let write = |extension: &str| {
+            let file = stem.with_extension(extension);
+            for _ in 0..100 {
+                publish(&file, extension.as_bytes()).unwrap();
+                assert_eq!(fs::read_to_string(&file).unwrap(), extension);
+            }
+            fs::remove_file(file).unwrap();
+        };
+        thread::scope(|scope| {
+            scope.spawn(|| write("json"));
+            write("tested");
+        });
+    }
 }
