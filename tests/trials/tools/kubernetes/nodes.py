@@ -59,8 +59,9 @@ INIT = f"""
     until [ -e /run/go ]; do sleep 0.1; done
     kube-proxy --kubeconfig="$KUBECONFIG" --proxy-mode=iptables --conntrack-max-per-core=0 --oom-score-adj=0 \\
         --cluster-cidr={PODS} >>log/kube-proxy.log 2>&1 &
-    kubelet --config=/etc/kubernetes/kubelet.json --kubeconfig="$KUBECONFIG" --node-ip="$ADDRESS" \\
-        --node-labels="$(cat labels)" >>log/kubelet.log 2>&1 &
+    # It exits if containerd is still reading the pods from before a reboot. A real node restarts it, too.
+    until kubelet --config=/etc/kubernetes/kubelet.json --kubeconfig="$KUBECONFIG" --node-ip="$ADDRESS" \\
+        --node-labels="$(cat labels)" >>log/kubelet.log 2>&1; do sleep 1; done &
     wait
 """
 # Each is called for a node that boots, when it has its network and no pod yet.
@@ -175,7 +176,18 @@ class Node:
         for notify in ON_BOOT:
             notify(self)
         self.run("touch", "/run/go")
-        until(lambda: Api(folder()).get(lease).get("spec") != earlier and self.is_ready(), f"{self.name} is ready", 300)
+        try:
+            until(lambda: Api(folder()).get(lease).get("spec") != earlier and self.is_ready(), f"{self.name} is ready", 300)
+        except SystemExit:
+            # Its disk is deleted before the case reports.
+            self.print_state()
+            raise
+
+    def print_state(self) -> None:
+        print(f"--- {self.name}, at a load of {os.getloadavg()[0]:.0f}")
+        print(Api(folder()).get(f"/api/v1/nodes/{self.name}").get("status", {}).get("conditions"))
+        for name in ("init", "containerd", "kubelet"):
+            print(f"--- {name}.log", *(self.disk / f"log/{name}.log").read_text("utf-8", "replace").splitlines()[-20:], sep="\n")
 
     def connect(self) -> None:
         on_router(f"""ip link add {self.name} type veth peer name eth0 netns {self.process.name}
