@@ -377,7 +377,7 @@ mod tests {
         assert_eq!(quoted_length("'it''s' # 'x'", b'\''), "'it''s'".len());
     }
 
-    /// The specification forbids this, but every release has read it.
+    /// The specification forbids this, but release 0.5 reads it.
     #[test]
     fn a_quoted_list_item_may_continue_without_indentation() {
         let read = read("names:\n  - \"a\n  b\"\n", &mut Report::default());
