@@ -104,7 +104,10 @@ def check_containers(site: Site, engine: str, options: str) -> None:
         site.soon(lambda: not site.web.gets(OTHER), "the other published port closes")
         site.reaches(site.web, APP, "shop.mesh")
         shop.run("iptables -D DOCKER-USER 1")
-    site.step = "published on 127.0.0.1"
+    site.step = "published on 127.0.0.1, and a server that starts late"
+    # The test that follows the new port is over before the server listens.
+    late = "/busybox sh -c '/busybox sleep 15; exec /busybox httpd -f'"
+    shop.run(f"{engine} rm -f other; {engine} run -d --pull never --name other -p 9090:80 -p 127.0.0.1:9092:80 shop {late}")
     shop.run(f"{engine} rm -f app; {engine} run -d --pull never --name app -p 127.0.0.1:8080:80 shop")
     check_cell(site, engine)
 

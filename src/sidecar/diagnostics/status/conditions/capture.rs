@@ -2,7 +2,7 @@
 //! this machine answer the connections that it opens for members (ADR 0095).
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     net::{IpAddr, SocketAddr},
     sync::{
@@ -31,7 +31,7 @@ use outrigger_types::{EndpointAddress, Mono};
 
 /// Between two looks at the report.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Before the application is tried again, unless it has answered.
+/// Before the application is tried again, unless it has answered. Also the first pause of [`Repeats`].
 const REPEAT: Duration = Duration::from_secs(5);
 /// Between two looks at the sockets of a pod. Each walks through the connections of the whole node.
 const SOCKETS_INTERVAL: Duration = Duration::from_secs(30);
@@ -58,6 +58,16 @@ pub(super) struct Tested {
     application: Option<u16>,
 }
 
+/// Decides when the ports that have not answered are tried again. A container's server starts after its published port has
+/// appeared, and no new report tells of that. The pauses double, because each test may leave lines in the log of a firewall.
+#[derive(Default)]
+struct Repeats {
+    unanswered: BTreeSet<u16>,
+    /// When the latest of them has joined the set.
+    grown_at: Mono,
+    tried_at: Mono,
+}
+
 impl CaptureTests {
     pub(super) fn start(parts: &Arc<Parts>, process: &mut Process) -> Arc<Self> {
         let tests = Arc::<Self>::default();
@@ -81,6 +91,7 @@ impl CaptureTests {
 
     async fn run(self: Arc<Self>, parts: Arc<Parts>) {
         let (mut tried_at, mut next_look, mut sockets) = (Mono::ZERO, Mono::ZERO, SameUser::default());
+        let mut repeats = Repeats::default();
         loop {
             if clock::now() >= next_look && is_pod(&parts) {
                 self.is_user_shared.store(run_blocking(|| sockets.look()), Relaxed);
@@ -94,7 +105,8 @@ impl CaptureTests {
             let port = application.map(|address| address.port());
             let is_new = report != last.report;
             let has_answered = port.is_none_or(|port| last.answers.get(&port) == Some(&true));
-            if is_new || (!has_answered && clock::now().since(tried_at) >= REPEAT) {
+            let is_repeat = repeats.is_due(clock::now());
+            if is_new || is_repeat || (!has_answered && clock::now().since(tried_at) >= REPEAT) {
                 // What outsiders find does not wait for the ports that stay silent.
                 let mut answers = last.answers.clone();
                 self.publish(Tested { report: report.clone(), answers: answers.clone(), application: port });
@@ -104,8 +116,11 @@ impl CaptureTests {
                 called.dedup_by_key(|one| one.to.port());
                 // Until the application answers, it may be the test that cannot run.
                 let is_all = is_new || last.answers.is_empty();
-                called.retain(|one| is_all || Some(one.to.port()) == port);
-                answers.retain(|its, _| !is_all && Some(*its) != port);
+                let is_tried = |its: u16| {
+                    is_all || Some(its) == port || (is_repeat && repeats.unanswered.contains(&its))
+                };
+                called.retain(|one| is_tried(one.to.port()));
+                answers.retain(|its, _| !is_tried(*its));
                 let members: Vec<IpAddr> =
                     parts.view().members.iter().take(MAX_MEMBERS).map(|member| member.address.ip()).collect();
                 answers.extend(
@@ -114,11 +129,30 @@ impl CaptureTests {
                         .into_iter()
                         .flatten(),
                 );
-                self.publish(Tested { report, answers, application: port });
                 tried_at = clock::now();
+                if is_all || is_repeat {
+                    let ports = called.iter().map(|one| one.to.port());
+                    repeats.record(ports.filter(|its| answers.get(its) != Some(&true)).collect(), tried_at);
+                }
+                self.publish(Tested { report, answers, application: port });
             }
             clock::next_tick(INTERVAL).await;
         }
+    }
+}
+
+impl Repeats {
+    fn is_due(&self, now: Mono) -> bool {
+        !self.unanswered.is_empty()
+            && now.since(self.tried_at) >= self.tried_at.since(self.grown_at).max(REPEAT)
+    }
+
+    /// Notes the result of a test that had all ports, or all that were unanswered.
+    fn record(&mut self, unanswered: BTreeSet<u16>, now: Mono) {
+        if !unanswered.is_subset(&self.unanswered) {
+            self.grown_at = now;
+        }
+        (self.unanswered, self.tried_at) = (unanswered, now);
     }
 }
 
@@ -192,6 +226,29 @@ async fn knock(called: &Inbound, application: Option<SocketAddr>, members: &[IpA
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Records `ports` as unanswered at the second `first`, and in each repeat. Returns the seconds of those within five minutes.
+    fn repeated(repeats: &mut Repeats, ports: &[u16], first: u64) -> Vec<u64> {
+        let at = |second| Mono::ZERO.after(Duration::from_secs(first + second));
+        let mut seconds = Vec::new();
+        repeats.record(ports.iter().copied().collect(), at(0));
+        for second in 1..300 {
+            if repeats.is_due(at(second)) {
+                repeats.record(ports.iter().copied().collect(), at(second));
+                seconds.push(second);
+            }
+        }
+        seconds
+    }
+
+    #[test]
+    fn only_a_port_that_has_newly_failed_to_answer_causes_repeats() {
+        let (mut repeats, doubling) = (Repeats::default(), [5, 10, 20, 40, 80, 160]);
+        assert_eq!(repeated(&mut repeats, &[], 0), [0; 0]);
+        assert_eq!(repeated(&mut repeats, &[9091], 300), doubling);
+        assert_eq!(repeated(&mut repeats, &[9091], 600), [0; 0]);
+        assert_eq!(repeated(&mut repeats, &[9090, 9091], 900), doubling);
+    }
 
     #[test]
     fn members_are_served_only_if_both_halves_of_their_way_were_seen_to_work() {
