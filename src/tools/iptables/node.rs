@@ -1,8 +1,8 @@
 //! Capture for a pod without privileges (ADR 0100): what its sidecar and the agent on its node say to each other. node/ask.rs is
 //! the sidecar's side, and node/agent.rs the agent's.
 //!
-//! The sidecar takes the name [`ASKING`], by which the agent finds its network namespace, and listens there at [`SOCKET`]. It sends
-//! one line, a [`Request`]. The agent answers with the line [`DONE`] or [`FAILED`], then with text for the log, and closes.
+//! The sidecar takes the name `ASKING`, by which the agent finds its network namespace, and listens there at `SOCKET`. It sends
+//! one line, a [`Request`]. The agent answers with the line `DONE` or `FAILED`, then with text for the log, and closes.
 
 pub(super) mod agent;
 mod ask;

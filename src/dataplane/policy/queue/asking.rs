@@ -8,7 +8,7 @@ use std::{
 
 use outrigger_types::Mono;
 
-/// The shortest work that is worth asking for, in doublings of [`MIN_WORK`].
+/// The shortest work that is worth asking for, in doublings of `MIN_WORK`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Level(pub(super) u8);
 
