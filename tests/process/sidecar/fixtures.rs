@@ -1,6 +1,8 @@
 //! Data of earlier releases must be readable: tests/fixtures has a directory for each release, written by
 //! tests/fixtures/write.py with its binary, and the content that this binary reported.
 
+mod operated;
+
 use std::{
     collections::HashMap,
     fs,
@@ -30,9 +32,9 @@ use crate::support::{
     sidecar::{Directory, free_address, run, with},
 };
 
-/// The commits of the releases, the oldest first.
-pub(crate) const RELEASES: [&str; 6] =
-    ["4cb80de", "886e3b04", "5a321173", "19f6c5b3", "d884aeb8", "f3e57673"];
+/// The commits of the releases, the oldest first. The last is a candidate for 0.6.0, which that release replaces.
+pub(crate) const RELEASES: [&str; 7] =
+    ["4cb80de", "886e3b04", "5a321173", "19f6c5b3", "d884aeb8", "f3e57673", "d1027a82"];
 /// The releases that store a long history, change notes, canaries, rollouts and idempotency records.
 const SINCE_0_2: &[&str] = RELEASES.split_at(1).1;
 /// The releases that store quotas, the directories of `init` and `join`, invitations and a replicated authority.
@@ -44,6 +46,8 @@ const ONLY_0_4: [&str; 2] = [RELEASES[3], RELEASES[4]];
 const RELEASE_0_4_1: &str = RELEASES[4];
 /// The releases that store machine keys and the record of trust, and whose backups have the files of a server.
 const SINCE_0_5: &[&str] = RELEASES.split_at(5).1;
+/// The releases that store operators, events, disposable members, closed addresses and encrypted backups.
+const SINCE_0_6: &[&str] = RELEASES.split_at(6).1;
 
 /// A copy of the data of one release, and its reported content.
 struct Fixture {
@@ -113,29 +117,27 @@ impl Fixture {
         sidecar
     }
 
-    /// Adapts the files of the joined machines to this directory and to free ports, with `shop` in front of `app`.
-    fn move_joined_machines(&self, app: &App) {
-        let recorded = self.expected["joined"]["application"].as_str().expect("an address");
+    /// Adapts the files of the machines of `mesh` to this directory and to free ports, with `shop` in front of `app`.
+    fn move_machines(&self, mesh: &str, app: &App) {
+        let recorded = self.expected[mesh]["application"].as_str().expect("an address");
         let mut addresses = HashMap::from([(recorded.to_owned(), app.endpoint())]);
         let loopback = Regex::new(r"127\.0\.0\.1:\d+").expect("a pattern");
         for machine in ["shop", "web", "spare"] {
             for file in
-                ["outrigger.yaml", "mesh/members"].map(|name| self.path(&format!("joined/{machine}/{name}")))
+                ["outrigger.yaml", "mesh/members"].map(|name| self.path(&format!("{mesh}/{machine}/{name}")))
             {
                 let Ok(text) = fs::read_to_string(&file) else { continue };
                 let text = loopback.replace_all(&text, |old: &Captures<'_>| {
                     addresses.entry(old[0].to_owned()).or_insert_with(|| free_address().to_string()).clone()
                 });
-                fs::write(file, text.replace("/fixture", &self.path("joined")))
-                    .expect("the file is writable");
+                fs::write(file, text.replace("/fixture", &self.path(mesh))).expect("the file is writable");
             }
         }
     }
 
-    /// Starts a joined machine with its own file, but for the address of the admin API.
-    async fn start_joined(&self, machine: &str) -> Sidecar {
-        let text =
-            fs::read_to_string(self.path(&format!("joined/{machine}/outrigger.yaml"))).expect("a file");
+    /// Starts the machine in `directory` with its own file, but for the address of the admin API.
+    async fn start_machine(&self, directory: &str) -> Sidecar {
+        let text = fs::read_to_string(self.path(&format!("{directory}/outrigger.yaml"))).expect("a file");
         let mut config: Value = serde_yaml::from_str(&text).expect("YAML");
         config["admin"].as_object_mut().expect("a section").remove("address");
         Sidecar::start(with(config, json!({ "mtls": { "mode": "strict" } }))).await
@@ -430,9 +432,9 @@ fn the_backup_of_an_earlier_release_restores_the_whole_server() {
 async fn machines_that_an_earlier_release_has_joined_form_their_mesh_again() {
     for release in SINCE_0_3 {
         let (fixture, app) = (Fixture::unpack(release), App::with_body("open").await);
-        fixture.move_joined_machines(&app);
-        let shop = fixture.start_joined("shop").await;
-        let _spare = fixture.start_joined("spare").await;
+        fixture.move_machines("joined", &app);
+        let shop = fixture.start_machine("joined/shop").await;
+        let _spare = fixture.start_machine("joined/spare").await;
         // Its certificate lasts a day. After that, the manual says to join again.
         fs::remove_dir_all(fixture.path("joined/web/identity")).expect("an identity");
         let line = run(&["invite", "web", "--dir", &fixture.path("joined/shop")]).stdout;
@@ -441,7 +443,7 @@ async fn machines_that_an_earlier_release_has_joined_form_their_mesh_again() {
             line.split_whitespace().skip(1).chain(["--dir", &dir, "--timeout", "60s"]).collect();
         let joined = run(&words);
         assert!(joined.status.success(), "{joined:?}");
-        let web = fixture.start_joined("web").await;
+        let web = fixture.start_machine("joined/web").await;
         eventually("the stored rule lets `web` call `shop`", async || {
             (get(web.outbound(), "shop", "/").await.text() == "open").then_some(())
         })
