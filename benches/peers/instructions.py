@@ -21,9 +21,11 @@ from shapes import GET, GRPC, POST, Shape
 
 REQUESTS = 200
 # The tasks that work for requests. The others run by the clock, and so more often on a slow machine.
-TASKS = ("listener::worker::AcceptLoop::serve", "listener::http2_server::serve_stream", "upstream::pool::h2::drive")
+TASKS = ("<outrigger_proxy::listener::worker::AcceptLoop>::serve", "outrigger_proxy::listener::http2_server::serve_stream",
+         "outrigger_proxy::upstream::pool::h2::drive")
 # Within them, these also depend on the time.
-LEFT_OUT = ("request::route::sample_request", "context::caller_samples::CallerSamples::take", "request::record::*::write_entry")
+LEFT_OUT = ("outrigger_proxy::request::route::sample_request", "<outrigger_proxy::context::caller_samples::CallerSamples>::take",
+            "<outrigger_proxy::request::record::RequestRecord>::write_entry")
 
 
 def count(binary: str, app: str, place: Path) -> dict[str, float]:
@@ -37,8 +39,8 @@ def count(binary: str, app: str, place: Path) -> dict[str, float]:
     with contextlib.ExitStack() as stack:
         for name, process in sidecars.items():
             process.command[:0] = ["valgrind", "--tool=callgrind", "--instr-atstart=no",
-                                   *(f"--toggle-collect=outrigger_proxy::{task}::" + "{{closure}}" for task in TASKS),
-                                   *(f"--toggle-collect=outrigger_proxy::{function}" for function in LEFT_OUT),
+                                   *(f"--toggle-collect={task}::{{closure#?}}" for task in TASKS),
+                                   *(f"--toggle-collect={function}" for function in LEFT_OUT),
                                    "--compress-strings=no", f"--callgrind-out-file={place / name}.out"]
             stack.callback(stack.enter_context(process).child.kill)
         context = mtls.client_context(keys.ca, keys.client)

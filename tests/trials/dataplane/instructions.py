@@ -11,7 +11,7 @@ from harness.needs import need_tools, skip
 from harness.programs import ROOT, echo_app, outrigger_binary
 
 # With the pinned compiler. Change them in the commit that changes the cost, and say why.
-RECORD = {"GET, caller": 376_000, "GET, callee": 535_000, "gRPC, caller": 744_000, "gRPC, callee": 888_000, "POST, alone": 721_000}
+RECORD = {"GET, caller": 369_000, "GET, callee": 539_000, "gRPC, caller": 769_000, "gRPC, callee": 906_000, "POST, alone": 711_000}
 TOLERANCE = 0.03
 
 
