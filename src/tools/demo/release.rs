@@ -149,12 +149,12 @@ mod tests {
 
     #[test]
     fn only_the_expected_rule_name_conflict_is_shown_as_the_rejection() {
-        let reason = "error: the sidecar rejected the request (409): not all would take it: pay-3: error[OR250]: a rule is called `carts`, too  --> intentions/carts:1:1\n";
+        let reason = "error: the sidecar rejected the request (409): not all would take it: pay-v2: error[OR250]: a rule is called `carts`, too  --> intentions/carts:1:1\n";
         assert_eq!(
             rejection(&stderr(CONFLICT, reason)).as_deref(),
-            Some("pay-3 rejects `outrigger apply`, so no sidecar gets it: a rule is called `carts`, too")
+            Some("pay-v2 rejects `outrigger apply`, so no sidecar gets it: a rule is called `carts`, too")
         );
-        let late = "error: the sidecar rejected the request (409): not all would take it: pay-3: no answer in time\n";
+        let late = "error: the sidecar rejected the request (409): not all would take it: pay-v2: no answer in time\n";
         assert_eq!(rejection(&stderr(CONFLICT, late)), None);
         assert_eq!(rejection(&stderr(0, "applied at revision 1")), None);
     }

@@ -308,7 +308,7 @@ fn a_good_canary_is_promoted_despite_leader_loss_and_a_bad_one_is_rolled_back() 
     let output = Demo::start(&["--scenario", "canary", "--seconds", "240"]).assert_clean_exit();
     assert_fits(&output);
     for expected in [
-        "pay-3 rejects `outrigger apply`",
+        "pay-v2 rejects `outrigger apply`",
         "killed the sidecar of",
         "the canary is promoted",
         "the canary is rolled back",
