@@ -58,7 +58,9 @@ impl Pair {
         let file = file.display().to_string();
         let (code, output) = outrigger(&self.client, &["routes", "put", "-f", &file, "-o", "json"]);
         assert_eq!(code, Some(0), "{output}");
-        parse_json(&output)["revision"].as_u64().expect("a revision")
+        // A warning may follow the document, if the route hides another.
+        let document = output.split("\nwarning: ").next().unwrap_or_default();
+        parse_json(document)["revision"].as_u64().expect("a revision")
     }
 }
 
