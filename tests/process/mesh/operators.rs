@@ -280,6 +280,30 @@ async fn a_server_that_does_not_lead_acts_for_an_operator_too() {
 }
 
 #[tokio::test]
+async fn a_member_names_the_server_whose_file_conflicts_with_a_change() {
+    let mut server = Machine::init("s1", &[]).await;
+    server.stop("TERM").await;
+    server.edit(|text| text.replace("rules: []", "rules: [{ name: mine, source: shop, action: allow }]"));
+    server.start().await;
+    let web = server.admit(&["web"], "web-1", &[]).await;
+    web.until_members(&["s1", "web-1"]).await;
+    let ada = Person::added(&server, "ada", ADMIN).await;
+    let file = web.path("shared.yaml").display().to_string();
+    fs::write(&file, "intentions:\n  mine: { source: web, action: allow, destination: '*' }\n")
+        .expect("a file");
+    let note = "the server `s1` has checked this together with its own configuration file";
+    for command in
+        [&["intentions", "allow", "web", "--to", "*", "--name", "mine"][..], &["apply", "-f", &file]]
+    {
+        let (at_member, at_server) = (ada.run(&web, command).await, ada.run(&server, command).await);
+        assert_outcome(&at_member, 3, "OR250");
+        assert_outcome(&at_member, 3, note);
+        assert_outcome(&at_server, 3, "OR250");
+        assert!(!at_server.text.contains(note), "{at_server:?}");
+    }
+}
+
+#[tokio::test]
 async fn a_server_that_has_restarted_or_was_restored_still_names_a_member_that_it_cannot_reach() {
     let (safe, mut server) = (Directory::new(), Machine::init("s1", &[]).await);
     let cut_off = server.admit(&["web"], "cut-off", &[]).await;
