@@ -127,6 +127,8 @@ def publish(page: Path, results, arguments, versions: dict[str, str]) -> None:
     paired = [name for name in results.samples if not SCENARIOS[name].is_alone]
     idle = [name for name in results.samples if headline(name) == "idle_kib"]
     timed = [name for name in results.samples if name not in paired + idle]
+    has_stalled = any(name.startswith("stalled") for name in idle)
+    stalled = ", and in `stalled`\nfor each of 1,000 clients that have stopped reading a download" if has_stalled else ""
     # A failure begins with the scenario and the proxies, before a colon.
     failures = [f"- Scenario `{scenario}`, with {names}"
                 for scenario, _, names in (failure.partition(":")[0].partition(" ") for failure in results.failures)]
@@ -147,8 +149,7 @@ def publish(page: Path, results, arguments, versions: dict[str, str]) -> None:
                         rounded(results.median(name, "outrigger", "cpu_us") or 0)]) for name in paired), "",
         *section("Latency", "The table shows response times in milliseconds. Only one proxy ran at a time.",
                  [(f"`{name}`, {percentile}", name, f"{percentile}_us", 1000) for name in timed for percentile in ("p50", "p99")]),
-        *section("Memory per connection", "The table shows the resident memory in KiB for each idle keep-alive connection, and in `stalled`\n"
-                 "for each of 1,000 clients that have stopped reading a download.",
+        *section("Memory per connection", f"The table shows the resident memory in KiB for each idle keep-alive connection{stalled}.",
                  lines(idle, "idle_kib")),
         *section("Memory of the process",
                  "The table shows resident memory in MiB: before the load in `idle` and `idle-mtls`, and after it in the others.",
