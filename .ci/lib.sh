@@ -3,8 +3,6 @@
 
 exec </dev/null
 export CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-never}
-# Huge pages for the allocator of rustc and clippy, which then need much less CPU time. Outrigger does not read this variable.
-export MALLOC_CONF=${MALLOC_CONF:-thp:always,metadata_thp:always}
 # Most tests wait most of the time.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) * 3))}
 
