@@ -2,6 +2,8 @@
 
 use std::{fmt, net::SocketAddr, sync::Arc};
 
+use crate::changes::RelayingMember;
+
 /// The client of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Caller {
@@ -19,8 +21,8 @@ pub(super) enum Caller {
     },
     /// A member that hands over the signed request of an operator.
     Member {
-        /// Its proved service.
-        service: Arc<str>,
+        /// Which one.
+        member: RelayingMember,
         /// The user or the address from which it claims to have the request.
         user: Arc<str>,
     },
@@ -32,7 +34,7 @@ impl fmt::Display for Caller {
             Self::Tcp { peer, .. } => peer.fmt(f),
             Self::Unix { uid: Some(uid) } => write!(f, "unix socket, uid {uid}"),
             Self::Unix { uid: None } => f.write_str("unix socket"),
-            Self::Member { service, .. } => write!(f, "a sidecar of {service}"),
+            Self::Member { member, .. } => write!(f, "a sidecar of {}", member.service),
         }
     }
 }

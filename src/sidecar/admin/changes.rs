@@ -1,5 +1,7 @@
 //! The paths that change the mesh. This crate authenticates their requests; the crate `changes` answers them.
 
+use std::sync::Arc;
+
 use http::Request;
 
 use crate::body::Body;
@@ -16,6 +18,17 @@ pub struct ChangeRequest {
     pub request: Request<Body>,
     /// The store, which records the client as the author of writes.
     pub store: Store,
+    /// Set if a member has handed the request to this server.
+    pub relayed_by: Option<RelayingMember>,
+}
+
+/// A member that hands over the signed request of an operator.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RelayingMember {
+    /// Its proved service.
+    pub service: Arc<str>,
+    /// The ID that it claims.
+    pub id: u64,
 }
 
 /// A path that shows or changes what all sidecars share.

@@ -259,7 +259,11 @@ async fn handle_store_request(
     let Context { handlers, granted_leases, .. } = context;
     if let Handler::Change(path) = handler {
         let (name, store) = (name.to_owned(), store.clone());
-        return handlers.change.run(ChangeRequest { path, name, request, store }).await;
+        let relayed_by = match &client.caller {
+            Caller::Member { member, .. } => Some(member.clone()),
+            Caller::Tcp { .. } | Caller::Unix { .. } => None,
+        };
+        return handlers.change.run(ChangeRequest { path, name, request, store, relayed_by }).await;
     }
     let mut own = None;
     if !local_users::is_trusted(context, client).await {

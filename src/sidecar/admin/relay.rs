@@ -122,31 +122,12 @@ impl Servers {
         let server = server
             .ok_or_else(|| Problem::new(StatusCode::SERVICE_UNAVAILABLE, "the server has left the mesh"))?;
         let question = encode(&Question::Request(Box::new(relayed)));
-        let asked = self.calls.ask(server, RELAY_METHOD, &question, REQUEST_TIMEOUT).await;
-        let mut answer: Option<Answer> = asked.map_err(|error| {
+        self.calls.ask(server, RELAY_METHOD, &question, REQUEST_TIMEOUT).await.map_err(|error| {
             let detail = format!(
                 "no response from the server that carries out the request: {error}; it may have taken effect"
             );
             Problem::new(StatusCode::GATEWAY_TIMEOUT, detail)
-        })?;
-        if let Some((answer, facts)) = answer.as_mut().zip(server.facts.as_ref()) {
-            name_checker(answer, &facts.node);
-        }
-        Ok(answer)
-    }
-}
-
-/// Adds to the errors in a configuration which server has found them. The user has asked another sidecar, and would look in its file.
-fn name_checker(answer: &mut Answer, server: &str) {
-    if answer.status != StatusCode::UNPROCESSABLE_ENTITY {
-        return;
-    }
-    let mut problem: Value = serde_json::from_str(&answer.body).unwrap_or_default();
-    if let Some(errors) = problem["detail"].as_str().filter(|_| !problem["findings"].is_null()) {
-        let note =
-            format!("note: the server `{server}` has checked this together with its own configuration file");
-        problem["detail"] = format!("{}\n{note}\n", errors.trim_end()).into();
-        answer.body = problem.to_string();
+        })
     }
 }
 

@@ -1,7 +1,5 @@
 //! What `relay.rs` and `relayed.rs` send each other, in JSON that other releases read: add fields only with defaults.
 
-use std::sync::Arc;
-
 use data_encoding::BASE64;
 use http::{
     Request,
@@ -13,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     body::Body,
     caller::Caller,
+    changes::RelayingMember,
     response::{AdminResponse, Author, Detail},
 };
 use outrigger_store_core::key::Revision;
@@ -57,8 +56,8 @@ pub(crate) struct Answer {
 }
 
 impl Relayed {
-    /// The request as the command has sent it, and its caller. `service` is that of the member.
-    pub(super) fn into_request(self, service: Arc<str>) -> Option<(Caller, Request<Body>)> {
+    /// The request as the command has sent it, and its caller.
+    pub(super) fn into_request(self, member: RelayingMember) -> Option<(Caller, Request<Body>)> {
         let mut request =
             Request::builder().method(&*self.method).uri(self.target).header("host", "localhost");
         request = request
@@ -71,7 +70,7 @@ impl Relayed {
             request = request.header(IF_MATCH, revision);
         }
         let body = Body::Read(BASE64.decode(self.body.as_bytes()).ok()?.into());
-        Some((Caller::Member { service, user: self.user.into() }, request.body(body).ok()?))
+        Some((Caller::Member { member, user: self.user.into() }, request.body(body).ok()?))
     }
 }
 

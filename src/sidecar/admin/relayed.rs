@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::{
     Handlers,
+    changes::RelayingMember,
     context::{Context, ServeParams},
     dispatch, endpoints,
     relay_messages::{Answer, Question},
@@ -35,7 +36,9 @@ async fn answer(context: Arc<Context>, question: queries::Question) -> Result<By
         Question::Ticket => {
             return reply(&context.tickets.issue(clock::now()).filter(|_| context.auth.has_operator()));
         }
-        Question::Request(relayed) => relayed.into_request(question.asker.service),
+        Question::Request(relayed) => {
+            relayed.into_request(RelayingMember { service: question.asker.service, id: question.member })
+        }
     };
     // Nothing may run with the rights of this sidecar alone.
     let admitted = relayed.filter(|(_, request)| {

@@ -269,6 +269,7 @@ fn register_features(
         registry: Arc::clone(&process.registry),
         observations,
         calls: MemberCalls::new(&parts.state.running().bundle, membership.clone(), parts.store.clone()),
+        asked: None,
     });
     changes.register(handlers);
     rpc_methods::serve(&changes, process);

@@ -14,9 +14,9 @@ use crate::{
     http::state::rollout::ended_by_write,
     leader::{Observations, health, touched::TrafficSurvey},
     route_list,
-    shared::{self, Voter},
+    shared::{self, AskedMember, Voter},
 };
-use outrigger_admin::{EntryCheck, EntryText, Handlers, Problem, ReportFuture};
+use outrigger_admin::{EntryCheck, EntryText, Handlers, Problem, ReportFuture, changes::ChangeRequest};
 use outrigger_api::shared::{Poll, RequestFilter, SidecarList, SidecarTraffic, StepProgress};
 use outrigger_config::{Findings, Record, RecordKind, Style};
 use outrigger_membership::{self as membership, MembershipView};
@@ -28,6 +28,7 @@ use outrigger_telemetry::metrics::Registry;
 use outrigger_types::{CollectMap as _, Tags, UnknownNames};
 
 /// The parts of a running sidecar that a change needs.
+#[derive(Clone)]
 pub struct Changes {
     /// The state of the process.
     pub state: Arc<ProcessState>,
@@ -45,6 +46,8 @@ pub struct Changes {
     pub observations: Arc<Observations>,
     /// Asks other members.
     pub calls: MemberCalls,
+    /// Set only for one change that a member has handed to this server.
+    pub asked: Option<AskedMember>,
 }
 
 impl Changes {
@@ -70,9 +73,16 @@ impl Changes {
             let (running, snapshot) = (own.state.running(), own.cell.load());
             Ok(shared::rate_limits(&running.bundle, &running.shared, &snapshot.inbound.route.traffic.limits))
         });
-        handlers.change.register(self, |own, change| crate::http::handle(own, change));
+        handlers.change.register(self, |own, change| crate::http::handle(own.for_request(&change), change));
         handlers.check_entry.register(self, Self::check_entry);
         handlers.applied_revision.register(self, Self::applied_revision);
+    }
+
+    fn for_request(self: Arc<Self>, change: &ChangeRequest) -> Arc<Self> {
+        match change.relayed_by.as_ref().and_then(|member| AskedMember::find(&self, member)) {
+            None => self,
+            asked => Arc::new(Self { asked, ..Self::clone(&self) }),
+        }
     }
 
     async fn check_entry(
@@ -138,6 +148,11 @@ impl SharedBackend for Changes {
         unknown: UnknownNames,
     ) -> ReportFuture<Option<String>> {
         Box::pin(async move {
+            if let Some(asked) = &self.asked
+                && let Some(result) = asked.check(format!("{}{name}", kind.prefix()), &text, unknown).await
+            {
+                return result.map(|warnings| warnings.text);
+            }
             let record = Record::new(kind, name.into(), text);
             let neighbours = shared::known_services(self.view().as_deref());
             let warnings = self.reload.check(record, neighbours, unknown).await?;
@@ -152,6 +167,11 @@ impl SharedBackend for Changes {
         unknown: UnknownNames,
     ) -> ReportFuture<EntryWarnings> {
         Box::pin(async move {
+            if let Some(asked) = &self.asked
+                && let Some(result) = asked.check_all(&entries, &changed, unknown).await
+            {
+                return result;
+            }
             let records =
                 entries.into_iter().filter_map(|(key, text)| Record::from_any_key(&key, text)).collect();
             let neighbours = shared::known_services(self.view().as_deref());
@@ -168,9 +188,12 @@ impl SharedBackend for Changes {
         changed: HashSet<String>,
         silence: Silence,
     ) -> ReportFuture<VoteResult> {
-        Box::pin(
-            async move { Ok(self.voter().collect_votes(&self.calls, (entries, changed), silence).await) },
-        )
+        Box::pin(async move {
+            Ok(self
+                .voter()
+                .collect_votes(&self.calls, (entries, changed), silence, self.asked.as_ref())
+                .await)
+        })
     }
 
     fn vote_in(
@@ -202,8 +225,15 @@ impl SharedBackend for Changes {
         Box::pin(async move { Ok(self.observations.progress.fetch(&self.calls, self.store.as_ref()).await) })
     }
 
-    fn instances(&self, service: &str) -> Vec<Tags> {
-        shared::instances(&self.cell.load(), &self.view().unwrap_or_default(), service)
+    fn instances(self: Arc<Self>, service: String) -> ReportFuture<Vec<Tags>> {
+        Box::pin(async move {
+            if let Some(asked) = &self.asked
+                && let Some(instances) = asked.instances(&service).await
+            {
+                return Ok(instances);
+            }
+            Ok(shared::instances(&self.cell.load(), &self.view().unwrap_or_default(), &service))
+        })
     }
 
     fn touched_traffic(

@@ -16,7 +16,7 @@ use outrigger_store::Store;
 use outrigger_store_core::key::Revision;
 use outrigger_types::{RecordKind, Tags, UnknownNames};
 
-/// Validates shared entries, and asks other sidecars about them.
+/// Validates shared entries, and asks other sidecars about them. "This sidecar" is the one that the command has asked.
 pub trait SharedBackend: Send + Sync + 'static {
     /// The replicated store; `None` without one.
     fn store(&self) -> Option<Store>;
@@ -62,7 +62,7 @@ pub trait SharedBackend: Send + Sync + 'static {
     /// Progress of canaries, by service, and of rollouts, by key, from the leader of the store.
     fn canary_progress(self: Arc<Self>) -> ReportFuture<BTreeMap<String, StepProgress>>;
     /// Tags of the instances of `service` that can take requests, as far as this sidecar knows.
-    fn instances(&self, service: &str) -> Vec<Tags>;
+    fn instances(self: Arc<Self>, service: String) -> ReportFuture<Vec<Tags>>;
     /// What these new texts of entries, or their deletion, touch at each sidecar that can tell, by name.
     fn touched_traffic(
         self: Arc<Self>,
@@ -125,9 +125,9 @@ pub enum Silence {
 pub struct VoteResult {
     /// What the sidecars say.
     pub poll: Poll,
-    /// Name of this sidecar, which has no vote.
+    /// Name of the sidecar that the command has asked, which has no vote.
     pub own_node: String,
-    /// Whether the change affects this sidecar.
+    /// Whether the change affects that sidecar.
     pub is_concerned: bool,
 }
 

@@ -49,8 +49,7 @@ pub(super) const FAILING: usize = 0;
 /// Index of the instance that is slow for a while.
 pub(super) const SLOW: usize = 2;
 
-/// Index of the instance with a local rule that makes it reject a change. Not a server: the one that gets the change from the edge
-/// would call it invalid, before any vote.
+/// Index of the instance with a local rule that makes it reject a change.
 pub(super) const REJECTING: usize = SERVERS;
 
 /// Timeout for changing the behaviour of an application.

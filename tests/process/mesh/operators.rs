@@ -280,26 +280,49 @@ async fn a_server_that_does_not_lead_acts_for_an_operator_too() {
 }
 
 #[tokio::test]
-async fn a_member_names_the_server_whose_file_conflicts_with_a_change() {
+async fn a_signed_change_is_checked_against_the_file_of_the_member_and_the_server_votes() {
+    let with_rule = |name: &'static str| {
+        move |text: String| {
+            text.replace("rules: []", &format!("rules: [{{ name: {name}, source: shop, action: allow }}]"))
+        }
+    };
     let mut server = Machine::init("s1", &[]).await;
     server.stop("TERM").await;
-    server.edit(|text| text.replace("rules: []", "rules: [{ name: mine, source: shop, action: allow }]"));
+    server.edit(with_rule("of-server"));
     server.start().await;
-    let web = server.admit(&["web"], "web-1", &[]).await;
-    web.until_members(&["s1", "web-1"]).await;
+    let mut web = server.admit(&["web"], "web-1", &[]).await;
+    web.stop("TERM").await;
+    let legacy = "services:\n  legacy:\n    endpoints:\n      - { address: '127.0.0.1:1', tags: { version: v1 } }\n      \
+        - { address: '127.0.0.1:2', tags: { version: v2 } }\n";
+    web.edit(|text| with_rule("of-member")(text) + legacy);
+    web.start().await;
+    for machine in [&server, &web] {
+        machine.until_members(&["s1", "web-1"]).await;
+    }
     let ada = Person::added(&server, "ada", ADMIN).await;
     let file = web.path("shared.yaml").display().to_string();
-    fs::write(&file, "intentions:\n  mine: { source: web, action: allow, destination: '*' }\n")
-        .expect("a file");
-    let note = "the server `s1` has checked this together with its own configuration file";
-    for command in
-        [&["intentions", "allow", "web", "--to", "*", "--name", "mine"][..], &["apply", "-f", &file]]
+
+    for (name, asked, other) in [("of-server", &server, &web), ("of-member", &web, &server)] {
+        let rule = format!("intentions:\n  {name}: {{ source: web, action: allow, destination: '*' }}\n");
+        fs::write(&file, rule).expect("a file");
+        let allow = ["intentions", "allow", "web", "--to", "*", "--name", name];
+        for command in [&allow[..], &["apply", "-f", &file]] {
+            assert_outcome(&ada.run(asked, command).await, 3, "OR250");
+            assert_outcome(&ada.run(other, command).await, 7, &asked.node);
+        }
+        let forced = ["apply", "-f", &file, "--force", "--wait", "0s"];
+        assert_outcome(&ada.run(asked, &forced).await, 3, "OR250");
+        ada.succeed(other, &forced).await;
+    }
+
+    // Only the file of the member has this service.
+    fs::write(&file, "routes:\n  old: { match: { path_prefix: /old }, service: legacy }\n").expect("a file");
+    let canary = ["canary", "start", "legacy", "--to", "version=v2"];
+    for (command, refusal) in
+        [(&["apply", "-f", &file][..], "no member has the service"), (&canary, "no instance")]
     {
-        let (at_member, at_server) = (ada.run(&web, command).await, ada.run(&server, command).await);
-        assert_outcome(&at_member, 3, "OR250");
-        assert_outcome(&at_member, 3, note);
-        assert_outcome(&at_server, 3, "OR250");
-        assert!(!at_server.text.contains(note), "{at_server:?}");
+        assert_outcome(&ada.run(&server, command).await, 3, refusal);
+        ada.succeed(&web, command).await;
     }
 }
 

@@ -131,15 +131,16 @@ pub(super) async fn handle_canary(
             if let Some(canary) =
                 read::<Canary>(&found).filter(|one| !is_forced || one.state.is_in_progress())
             {
-                Instances::of(&**backend, &service, &canary).check_removal()?;
+                Instances::of(backend, &service, &canary).await?.check_removal()?;
             }
             ((run.write(store, &key, None, found.modified.0).await?, DELETED.to_owned()), None)
         }
         _ => {
             let ControlRequest { action, force } = parse(&text, EXPECTED_ACTION)?;
-            let next = |canary: Canary| {
+            let service = &service;
+            let next = |canary: Canary| async move {
                 if !force {
-                    Instances::of(&**backend, &service, &canary).check_action(action)?;
+                    Instances::of(backend, service, &canary).await?.check_action(action)?;
                 }
                 apply_canary_action(canary, action, store.author())
             };
@@ -175,7 +176,7 @@ pub(super) async fn handle_rollout(
         (run.write(store, &key, None, found.modified.0).await?, DELETED.to_owned())
     } else {
         let ControlRequest { action, .. } = parse(&read_body(request).await?, EXPECTED_ACTION)?;
-        let next = |rollout| apply_rollout_action(rollout, action, store.author());
+        let next = |rollout| async move { apply_rollout_action(rollout, action, store.author()) };
         let (report, next) = control(store, run, &key, action, next).await?.ok_or_else(not_found)?;
         (report, next.state.to_string())
     };
@@ -184,17 +185,18 @@ pub(super) async fn handle_rollout(
 
 /// Replaces the canary or rollout at `key` by what `next` makes of it; `None` if there is none. An abort is also written
 /// if the store is full, or if the leader has taken a step meanwhile.
-async fn control<T: Serialize + DeserializeOwned>(
+async fn control<T: Serialize + DeserializeOwned, F: Future<Output = Result<T, Problem>>>(
     store: &Store,
     run: Run,
     key: &Key,
     action: Action,
-    next: impl Fn(T) -> Result<T, Problem>,
+    next: impl Fn(T) -> F,
 ) -> Result<Option<(WriteReport, T)>, Problem> {
     let (mut attempts, mut is_full) = (if action == Action::Abort { ABORT_ATTEMPTS } else { 1 }, false);
     loop {
         let Some(found) = kv::with_timeout(store.get(key, Level::Strong)).await? else { return Ok(None) };
-        let Some(entry) = read(&found).map(&next).transpose()? else { return Ok(None) };
+        let Some(entry) = read(&found) else { return Ok(None) };
+        let entry = next(entry).await?;
         let text = if is_full {
             shortened(&entry, found.value.len())
         } else {

@@ -138,8 +138,8 @@ impl SharedBackend for Fake {
         Box::pin(async { Ok(BTreeMap::new()) })
     }
 
-    fn instances(&self, _: &str) -> Vec<Tags> {
-        Vec::new()
+    fn instances(self: Arc<Self>, _: String) -> ReportFuture<Vec<Tags>> {
+        Box::pin(async { Ok(Vec::new()) })
     }
 
     fn touched_traffic(

@@ -19,7 +19,7 @@ pub(crate) async fn handle(
     backend: Arc<dyn SharedBackend>,
     change: ChangeRequest,
 ) -> Result<AdminResponse, Problem> {
-    let ChangeRequest { path, name, request, store } = change;
+    let ChangeRequest { path, name, request, store, .. } = change;
     match path {
         ChangePath::Shared(kind) => shared::handle(&backend, &store, kind, &name, request).await,
         ChangePath::Canaries => canary::canaries(&backend).await,

@@ -3,6 +3,7 @@
 //! has the local copy, `view` shows the result. `config` merges the records with the file, and the reloader applies
 //! them.
 
+mod asked_member;
 mod client_admission;
 mod hidden;
 mod limit_effect;
@@ -28,14 +29,15 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use self::{client_admission::SavedRules, store_to_workers::Follower};
 pub use self::{
+    asked_member::{AskedMember, CHECK_METHOD, answer as answer_check},
     neighbours::{instances, known_services},
     recollection::{RECOLLECTION_METHOD, answer as answer_recollection, recollect},
     sidecar_status::{STATUS_METHOD, answer as answer_status, query_all as query_sidecars},
     view::{applied_entry, intentions, list_status, policies, rate_limits, routes_elsewhere},
     vote::{VOTE_METHOD, Voter, shutting_down},
 };
+use self::{client_admission::SavedRules, store_to_workers::Follower};
 use outrigger_config::Config;
 use outrigger_process::{records::SharedRecords, reload::ReloadHandle, state::Process};
 use outrigger_rt::Phase;

@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 use xxhash_rust::xxh64::Xxh64;
 
 use super::{
+    asked_member::AskedMember,
     hidden,
     limit_effect::{self, Load, Observed},
     neighbours::other_sidecars,
@@ -55,11 +56,11 @@ pub const VOTE_METHOD: &str = "shared/vote";
 /// Most sidecars that vote.
 const MAX_VOTERS: usize = 200;
 /// A sidecar that has just joined is usually verified within a second.
-const VERIFICATION_TIME: Duration = Duration::from_secs(2);
+pub(super) const VERIFICATION_TIME: Duration = Duration::from_secs(2);
 /// What each entry that a sidecar has to check adds to the timeout of an attempt.
 const TIME_PER_ENTRY: Duration = Duration::from_millis(10);
 /// Pause before a sidecar is asked again.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Most entries whose errors a vote has.
 const MAX_REJECTED: usize = 20;
 /// Longest reason in characters: the first error and its place.
@@ -128,7 +129,7 @@ pub struct Voter {
     reload: ReloadHandle,
     registry: Arc<Registry>,
     last_minute: Arc<LastMinute>,
-    queue: Arc<VoteQueue>,
+    pub(super) queue: Arc<VoteQueue>,
 }
 
 impl Voter {
@@ -152,18 +153,7 @@ impl Voter {
         let Some(records) = ballot.records(&own) else {
             return reply(&VoteResponse { lacks: true, concerned: true, ..VoteResponse::default() });
         };
-        // The sidecar that asks has checked the names.
-        let (services, unknown) = (KnownServices::default(), UnknownNames::Accepted);
-        let checked = self.reload.check_all(records.clone(), changed.clone(), services, unknown).await;
-        let (against, findings) = match checked {
-            Ok(_) => (None, Vec::new()),
-            Err(ReloadError::Invalid { rendered, findings }) => (
-                Some(rendered.chars().take(MAX_REASON_CHARS).collect()),
-                findings.into_list().into_iter().take(MAX_REJECTED).collect(),
-            ),
-            Err(ReloadError::ShuttingDown) => return Err(shutting_down()),
-            Err(error) => (Some(error.to_string()), Vec::new()),
-        };
+        let (against, findings) = self.objection(&records, &changed).await.ok_or_else(shutting_down)?;
         // The vote is more important, so predict the effect only if there is time for as much work again.
         let now = clock::now();
         let has_time = question.deadline.since(now) > 2 * now.since(started);
@@ -173,6 +163,43 @@ impl Voter {
             (Prediction::default(), true)
         };
         reply(&VoteResponse { against, findings, effect, lacks: false, concerned })
+    }
+
+    /// The reason and the errors with which this sidecar rejects a change, if it does; `None` while it shuts down.
+    async fn objection(
+        &self,
+        records: &[Record],
+        changed: &HashSet<String>,
+    ) -> Option<(Option<String>, Vec<ConfigFindings>)> {
+        // The sidecar that the command has asked checks the names.
+        let (services, unknown) = (KnownServices::default(), UnknownNames::Accepted);
+        Some(match self.reload.check_all(records.to_vec(), changed.clone(), services, unknown).await {
+            Ok(_) => (None, Vec::new()),
+            Err(ReloadError::Invalid { rendered, findings }) => (
+                Some(rendered.chars().take(MAX_REASON_CHARS).collect()),
+                findings.into_list().into_iter().take(MAX_REJECTED).collect(),
+            ),
+            Err(ReloadError::ShuttingDown) => return None,
+            Err(error) => (Some(error.to_string()), Vec::new()),
+        })
+    }
+
+    /// The vote of this server on a change that it carries out for a member; `None` if the entries are only for others.
+    async fn own_vote(
+        &self,
+        view: &MembershipView,
+        records: &[Record],
+        changed: &HashSet<String>,
+        concerned: bool,
+    ) -> Option<Vote> {
+        let facts = view.member(view.own?)?.facts.as_ref()?;
+        if !self.audience(records, changed).includes(facts) {
+            return None;
+        }
+        let (reason, findings) = self.objection(records, changed).await?;
+        let (node, service) = (facts.node.to_string(), facts.service.to_string());
+        let vote = if reason.is_none() { "yes" } else { "no" }.to_owned();
+        Some(Vote { node, service, vote, reason, concerned, findings })
     }
 
     /// Predicts the effect on this sidecar's recent requests if `records` were the whole shared configuration, on routes
@@ -244,12 +271,13 @@ impl Voter {
     }
 
     /// Lets the other reachable sidecars vote that use the store and that the change concerns. The effect on requests
-    /// includes those of this sidecar.
+    /// includes those of this sidecar. With an `asked` member, this sidecar votes in its place.
     pub async fn collect_votes(
         &self,
         calls: &MemberCalls,
         (entries, changed): (Vec<(String, Bytes)>, HashSet<String>),
         silence: Silence,
+        asked: Option<&AskedMember>,
     ) -> VoteResult {
         let reroutes = reroutes(changed.iter());
         let records: Vec<Record> =
@@ -283,7 +311,7 @@ impl Voter {
             found.no_effect = no_effect::total(&records, &changed, &all);
             found.hidden.extend(no_effect::missing_listeners(&records, &changed, &all));
         }
-        let (votes, effects): (Vec<Vote>, Vec<Prediction>) = responses.into_iter().unzip();
+        let (mut votes, effects): (Vec<Vote>, Vec<Prediction>) = responses.into_iter().unzip();
         let mut total = TotalEffect::default();
         effects.into_iter().chain([own]).for_each(|effect| total.add(effect.routes));
         let effect = if reroutes {
@@ -291,8 +319,20 @@ impl Voter {
         } else {
             None
         };
-        let poll = Poll { votes, not_asked, effect, access, ..found };
-        VoteResult { poll, own_node, is_concerned: concerned }
+        let (mut asked_node, mut is_concerned) = (own_node, concerned);
+        if let Some(AskedMember { facts, .. }) = asked {
+            // Any other vote stays, because the member may have missed the question about the check.
+            let is_its_yes = |vote: &mut Vote| *vote.node == *facts.node && vote.is_yes();
+            is_concerned = votes.extract_if(.., is_its_yes).next().is_some_and(|vote| vote.concerned);
+            asked_node = facts.node.to_string();
+            votes.extend(self.own_vote(&view, &records, &changed, concerned).await);
+            votes.sort_by(|one, other| one.node.cmp(&other.node));
+        }
+        VoteResult {
+            poll: Poll { votes, not_asked, effect, access, ..found },
+            own_node: asked_node,
+            is_concerned,
+        }
     }
 
     /// Lets the pods of `namespace` vote on `changes` of the present entries, where `None` deletes one. Without a namespace, all
@@ -345,11 +385,15 @@ impl Voter {
         records: &[Record],
         changed: &HashSet<String>,
     ) -> Vec<(Arc<Member>, Arc<Facts>)> {
-        let shared = self.state.running().shared;
-        let audience = Audience::of_change(shared.records.iter().map(|one| &one.record), records, changed);
+        let audience = self.audience(records, changed);
         let mut others = other_sidecars(view);
         run_blocking(|| others.retain(|(_, facts)| calls.shares_store(facts) && audience.includes(facts)));
         others
+    }
+
+    fn audience(&self, records: &[Record], changed: &HashSet<String>) -> Audience {
+        let shared = self.state.running().shared;
+        Audience::of_change(shared.records.iter().map(|one| &one.record), records, changed)
     }
 
     /// Starts to ask `others`. Also returns how many of them are not asked.
@@ -422,7 +466,7 @@ impl Voter {
 }
 
 /// Timeout for one attempt to ask a sidecar about a change of `changed` among so many `entries`.
-fn attempt_timeout(entries: usize, changed: usize, silence: Silence) -> Duration {
+pub(super) fn attempt_timeout(entries: usize, changed: usize, silence: Silence) -> Duration {
     // The clients of a single write expect their response within five seconds, also while a sidecar hangs.
     let count = if changed == 1 && silence == Silence::Report {
         0
@@ -518,11 +562,11 @@ impl Canvass {
 
 /// A proposed shared configuration.
 #[derive(Debug, Serialize, Deserialize)]
-struct Ballot {
+pub(super) struct Ballot {
     /// Texts by key.
     entries: Vec<(String, String)>,
     /// Keys that are changed or deleted.
-    changed: HashSet<String>,
+    pub(super) changed: HashSet<String>,
     /// Whether the vote includes the effect on recent requests.
     #[serde(default)]
     effect: bool,
@@ -533,21 +577,24 @@ struct Ballot {
 
 impl Ballot {
     /// Creates a ballot with all entries, for sidecars that do not know the others.
-    fn full(entries: &[(String, Bytes)], changed: &HashSet<String>, effect: bool) -> Self {
+    pub(super) fn full(entries: &[(String, Bytes)], changed: &HashSet<String>, effect: bool) -> Self {
         Self { entries: texts(entries.iter()), changed: changed.clone(), effect, others: None }
     }
 
     /// Creates a ballot with only the changes, for sidecars that have the rest.
-    fn short(entries: &[(String, Bytes)], changed: &HashSet<String>, effect: bool) -> Self {
+    pub(super) fn short(entries: &[(String, Bytes)], changed: &HashSet<String>, effect: bool) -> Self {
         let (new, others): (Vec<_>, Vec<_>) = entries.iter().partition(|(key, _)| changed.contains(key));
         let others = hash_entries(others.iter().map(|(key, text)| (key.clone(), text)).collect());
         Self { entries: texts(new.into_iter()), changed: changed.clone(), effect, others: Some(others) }
     }
 
     /// The whole proposed configuration; `None` if the other entries differ from those in `own`.
-    fn records(self, own: &SharedRecords) -> Option<Vec<Record>> {
-        let mut records: Vec<Record> =
-            self.entries.into_iter().filter_map(|(key, text)| Record::from_key(&key, text.into())).collect();
+    pub(super) fn records(self, own: &SharedRecords) -> Option<Vec<Record>> {
+        let mut records: Vec<Record> = self
+            .entries
+            .into_iter()
+            .filter_map(|(key, text)| Record::from_any_key(&key, text.into()))
+            .collect();
         if let Some(others) = self.others {
             let is_unchanged = |record: &Record| !self.changed.contains(&record.key());
             let unchanged: Vec<Record> = own.records().into_iter().filter(is_unchanged).collect();

@@ -28,7 +28,7 @@ use outrigger_changes::preview;
 use outrigger_config::Record;
 use outrigger_console::columns::cell;
 use outrigger_console::{
-    admin::{AdminArgs, AdminError, printable},
+    admin::{AdminArgs, AdminError},
     exit,
     failure::{Failure, ensure},
     output::{Output, print_text},
@@ -212,11 +212,6 @@ fn send_apply(
 fn explain(mut rejection: Rejection, files: &SharedFiles) -> Failure {
     if let Some(text) = rejection.problem.findings.take().and_then(|found| files.explain(&found.into_list()))
     {
-        // After the findings, a member names the server that has made the check.
-        let text = match rejection.problem.detail.lines().next_back() {
-            Some(note) if note.starts_with("note: ") => format!("{}\n{}\n", text.trim_end(), printable(note)),
-            _ => text,
-        };
         return AdminError::Invalid(text).into();
     }
     match rejection.problem.votes.take().filter(|votes| votes.iter().any(|vote| !vote.findings.is_empty())) {

@@ -222,6 +222,7 @@ pub(super) async fn can_ask(mesh: &Mesh, party: Party, topic: &str, subject: &st
         "shared/standing" => json!({ "revision": 0, "wait_ms": 0 }),
         "shared/before-restore" => json!({ "after": null }),
         "shared/vote" => json!({ "entries": [], "changed": [] }),
+        "shared/check" => json!({ "instances": "shop" }),
         "operators/keys" => json!("initial"),
         _ => json!({}),
     };

@@ -1,6 +1,8 @@
 //! The instances of both versions of a canary, and the commands that would send requests where none is, or to one that
 //! the canary keeps out.
 
+use std::sync::Arc;
+
 use crate::{backend::SharedBackend, core::canary::Canary};
 use outrigger_admin::Problem;
 use outrigger_api::shared::ControlAction;
@@ -16,19 +18,23 @@ pub(super) struct Instances<'c> {
 }
 
 impl<'c> Instances<'c> {
-    pub(super) fn of(backend: &dyn SharedBackend, service: &'c str, canary: &'c Canary) -> Self {
-        let (tags, all) = (canary.version_tags(), backend.instances(service));
+    pub(super) async fn of(
+        backend: &Arc<dyn SharedBackend>,
+        service: &'c str,
+        canary: &'c Canary,
+    ) -> Result<Self, Problem> {
+        let (tags, all) = (canary.version_tags(), Arc::clone(backend).instances(service.to_owned()).await?);
         let new = if canary.is_by_tags() {
             all.iter().filter(|one| tags.is_new(one)).count()
         } else {
-            backend.instances(&canary.to).len()
+            Arc::clone(backend).instances(canary.to.to_string()).await?.len()
         };
         // As for requests: if none is left of the old version, the others stand in.
         let old = match all.iter().filter(|one| tags.is_old(one)).count() {
             0 => all.iter().filter(|one| tags.may_replace_old(one)).count(),
             old => old,
         };
-        Self { service, canary, old, new, all: all.len() }
+        Ok(Self { service, canary, old, new, all: all.len() })
     }
 
     /// Refuses to take all requests from a version that has instances for one that has none. If neither has any, they

@@ -47,7 +47,7 @@ pub(super) async fn canary(
     if canary.from.as_ref() == Some(to) {
         return Err(Problem::conflict(format!("`{to}` already gets all requests for `{service}`")));
     }
-    let Instances { old, new, .. } = Instances::of(&**backend, service, &canary);
+    let Instances { old, new, .. } = Instances::of(backend, service, &canary).await?;
     let promoted = previous.filter(|one| one.state == CanaryState::Promoted && !one.is_by_tags());
     let mut warnings = String::new();
     let mut object = |problem: fn(&str) -> Problem, text: String, advice: &str| {

@@ -128,7 +128,9 @@ impl Proposal {
             let VoteResult { poll, own_node, is_concerned } =
                 Arc::clone(backend).vote(entries, changed, silence).await?;
             sidecars.extend(poll.votes.iter().map(|vote| (vote.node.clone(), vote.concerned)));
-            sidecars.push((own_node, is_concerned));
+            if poll.votes.iter().all(|vote| vote.node != own_node) {
+                sidecars.push((own_node, is_concerned));
+            }
             document.poll = Some(poll);
         }
         let objections = collect_objections(document.votes(), vetoes);
