@@ -31,7 +31,7 @@ pub const MAX_QUERY: usize = 256 * 1024;
 pub const MAX_LARGE_QUERY: usize = 8 * 1024 * 1024 - ENVELOPE;
 /// The reason for which a member refuses a topic without a subscriber.
 pub const UNKNOWN_TOPIC: &str = "it does not answer such queries";
-/// Maximum size of an answer.
+/// Maximum size of an answer, unless the topic is large and the member asks [`Queries::with_large_answers`].
 pub const MAX_ANSWER: usize = 1024 * 1024;
 
 /// Asks other members, and receives their queries; clones are cheap. The default reaches nobody.
@@ -39,6 +39,7 @@ pub const MAX_ANSWER: usize = 1024 * 1024;
 pub struct Queries {
     pool: Option<Arc<Pool>>,
     topics: Topics,
+    takes_large_answers: bool,
 }
 
 /// A query of a member. Dropping it refuses it.
@@ -81,7 +82,16 @@ pub(super) struct DriverState {
 
 impl Queries {
     pub(super) fn new(connector: MemberConnector, driver: DriverState) -> Self {
-        Self { pool: Some(Arc::new(Pool::new(connector, driver))), topics: Topics::default() }
+        Self { pool: Some(Arc::new(Pool::new(connector, driver))), ..Self::default() }
+    }
+
+    /// Takes answers of up to [`MAX_LARGE_QUERY`] bytes. Not for asking many members at once: each could send that much.
+    pub fn with_large_answers(self) -> Self {
+        Self { takes_large_answers: true, ..self }
+    }
+
+    fn max_answer(&self) -> usize {
+        if self.takes_large_answers { MAX_LARGE_QUERY } else { MAX_ANSWER }
     }
 
     /// Asks `member`, which may be any in the view, also this node. Takes at most `limit`. Four queries per member and
@@ -106,7 +116,7 @@ impl Queries {
             let member = pool.driver.view.borrow().member(member).cloned();
             let member =
                 member.ok_or_else(|| QueryError::Unreachable("it is not a known member".to_owned()))?;
-            pool.ask(&member, topic, body).await
+            pool.ask(&member, topic, body, self.max_answer()).await
         };
         timeout(limit, asking).await.unwrap_or(Err(QueryError::TimedOut))
     }
@@ -126,7 +136,7 @@ impl Queries {
         let pool = self.pool.as_ref().ok_or_else(not_a_member)?;
         let asking = async {
             pool.identity().await?;
-            pool.ask(member, topic, body).await
+            pool.ask(member, topic, body, self.max_answer()).await
         };
         timeout(limit, asking).await.unwrap_or(Err(QueryError::TimedOut))
     }
@@ -136,14 +146,14 @@ impl Queries {
         self.topics.subscribe(topic, MAX_QUERY)
     }
 
-    /// As [`Self::subscribe`], for queries of up to [`MAX_LARGE_QUERY`] bytes.
+    /// As [`Self::subscribe`], for queries and answers of up to [`MAX_LARGE_QUERY`] bytes.
     pub fn subscribe_large(&self, topic: &'static str) -> mpsc::Receiver<Query> {
         self.topics.subscribe(topic, MAX_LARGE_QUERY)
     }
 }
 
 impl Query {
-    /// Answers the query, or refuses it with a reason. An answer above [`MAX_ANSWER`] becomes a refusal.
+    /// Answers the query, or refuses it with a reason. An answer that is too large for its topic becomes a refusal.
     pub fn answer(self, answer: Result<Vec<u8>, String>) {
         // The member may have given up.
         let _ = self.reply.send(answer);

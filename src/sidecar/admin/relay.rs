@@ -21,17 +21,18 @@ use outrigger_process::{calls::MemberCalls, queries::RELAY_METHOD};
 use outrigger_rt::clock;
 use outrigger_store::{EmbeddedStore, Replicated as _, Role, Store};
 use outrigger_store_core::key::Revision;
-use outrigger_types::{IDEMPOTENCY_KEY, operator::SignedRequest};
+use outrigger_types::{IDEMPOTENCY_KEY, Mono, operator::SignedRequest};
 
 /// A member's way to the servers.
 struct Servers {
     calls: MemberCalls,
     store: Option<Store>,
+    started: Mono,
 }
 
 /// Registers the handlers with which this sidecar reaches a server.
 pub fn register_relay(handlers: &mut Handlers, calls: MemberCalls, store: Option<Store>) {
-    let servers = &Arc::new(Servers { calls, store });
+    let servers = &Arc::new(Servers { calls: calls.with_large_answers(), store, started: clock::now() });
     handlers.server_ticket.register(servers, |servers, ()| async move { Ok(servers.ticket().await) });
     handlers.relay.register(servers, Servers::send);
 }
@@ -86,6 +87,20 @@ impl Servers {
     async fn ticket(&self) -> Option<String> {
         let store =
             self.store.as_ref().and_then(Store::embedded).filter(|store| store.role() == Role::Watcher)?;
+        let deadline = clock::now().after(TICKET_TIMEOUT).min(self.started.after(JOINING_TIME));
+        loop {
+            if let Some(answer) = self.ask_for_ticket(store).await {
+                return answer;
+            }
+            if clock::now() >= deadline || self.knows_older_server() {
+                return None;
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Returns `None` if no server answers.
+    async fn ask_for_ticket(&self, store: &EmbeddedStore) -> Option<Option<String>> {
         let (leader, question) = (store.status().leader, &encode(&Question::Ticket));
         let ask = async |member: Arc<Member>| {
             let ticket: Option<String> =
@@ -97,10 +112,17 @@ impl Servers {
             self.candidates(store).into_iter().partition(|member| Some(member.id.to_string()) == leader);
         for servers in [first, rest].into_iter().filter(|servers| !servers.is_empty()) {
             if let Ok((ticket, _)) = select_ok(servers.into_iter().map(|one| Box::pin(ask(one)))).await {
-                return ticket;
+                return Some(ticket);
             }
         }
         None
+    }
+
+    /// Such a server gives no ticket, however long one waits.
+    fn knows_older_server(&self) -> bool {
+        let view = self.calls.view();
+        let mut all = view.members.iter().filter_map(|member| member.facts.as_ref());
+        all.any(|facts| facts.store.as_ref().is_some_and(|role| role.is_server) && !facts.knows_release_0_6())
     }
 
     fn candidates(&self, store: &EmbeddedStore) -> Vec<Arc<Member>> {
@@ -138,6 +160,9 @@ fn encode(question: &Question) -> Bytes {
 
 /// Two rounds must fit into the five seconds that a command waits.
 const TICKET_TIMEOUT: Duration = Duration::from_millis(1500);
+/// For so long after its start, a sidecar may not have met the servers yet.
+const JOINING_TIME: Duration = Duration::from_secs(6);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Longer than any change takes with its votes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// More than the voters and standbys of the largest store.

@@ -32,6 +32,7 @@ pub struct MemberCalls {
     etcd: Option<Arc<str>>,
     token: Option<Credential>,
     large: Arc<Semaphore>,
+    takes_large_answers: bool,
 }
 
 /// Why a member has not answered.
@@ -67,13 +68,18 @@ impl MemberCalls {
     pub fn new(bundle: &Config, mesh: Option<Handle>, store: Option<Store>) -> Self {
         let (etcd, large) =
             (etcd_feature(bundle).map(Arc::from), Arc::new(Semaphore::new(MAX_LARGE_IN_FLIGHT)));
-        Self { mesh, store, etcd, token: None, large }
+        Self { mesh, store, etcd, token: None, large, takes_large_answers: false }
     }
 
     /// Signs the questions with the operator's `token`, if there is one.
     pub fn with_token(self, token: Option<Credential>) -> Self {
         let Some(token) = token else { return self };
         Self { token: Some(token), ..self }
+    }
+
+    /// For questions to a single member, whose answers may be as large as a change.
+    pub fn with_large_answers(self) -> Self {
+        Self { takes_large_answers: true, ..self }
     }
 
     /// The members as they are now.
@@ -141,7 +147,8 @@ impl MemberCalls {
         }
         let _turn = if question.len() > MAX_QUERY { self.large.acquire().await.ok() } else { None };
         let body = envelope(member, (topic, question), self.token.as_ref(), limit);
-        let queries = mesh.queries();
+        let queries =
+            if self.takes_large_answers { mesh.queries().with_large_answers() } else { mesh.queries() };
         // Boxed, so that the futures of all callers stay small.
         let answer = Box::pin(queries.ask_as_known(member, topic, body, limit)).await.map_err(|error| {
             CallError::of_query(error, !member.is_identified && mesh.view().follows(member))

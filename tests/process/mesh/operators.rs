@@ -327,6 +327,29 @@ async fn a_signed_change_is_checked_against_the_file_of_the_member_and_the_serve
 }
 
 #[tokio::test]
+async fn a_member_that_is_still_joining_waits_for_a_server_and_passes_on_a_large_response() {
+    let server = Machine::init("s1", &[]).await;
+    let ada = Person::added(&server, "ada", ADMIN).await;
+    let mut web = server.let_join(&["web"], "web-1", &[]).await;
+    let file = web.path("shared.yaml").display().to_string();
+    let route = |number| {
+        format!(
+            "  r{number}: {{ direct_response: {{ status: 200, body: {} }}, match: {{ hosts: [h{number}] }} }}\n",
+            "x".repeat(4000)
+        )
+    };
+    let routes = (0..150).map(route).fold("routes:\n".to_owned(), |all, one| all + &one);
+    web.launch().await;
+    ada.succeed(&web, &["kv", "put", "key", "value"]).await;
+
+    for text in [routes.clone(), routes.replace("status: 200", "status: 201")] {
+        fs::write(&file, text).expect("a file");
+        let printed = ada.succeed(&web, &["apply", "-f", &file, "-o", "json"]).await;
+        assert!(printed.len() > routes.len(), "{printed}");
+    }
+}
+
+#[tokio::test]
 async fn a_server_that_has_restarted_or_was_restored_still_names_a_member_that_it_cannot_reach() {
     let (safe, mut server) = (Directory::new(), Machine::init("s1", &[]).await);
     let cut_off = server.admit(&["web"], "cut-off", &[]).await;

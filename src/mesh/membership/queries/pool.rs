@@ -9,7 +9,7 @@ use std::{
 
 use tokio::sync::Semaphore;
 
-use super::{DriverState, ENVELOPE, IDLE_TIMEOUT, MAX_ANSWER, MAX_LARGE_QUERY, QueryError, not_a_member};
+use super::{DriverState, ENVELOPE, IDLE_TIMEOUT, MAX_LARGE_QUERY, QueryError, not_a_member};
 use crate::{
     Member, MemberId,
     connection::{CallError, MemberConnector, Session, SyncReply, SyncRequest},
@@ -58,6 +58,7 @@ impl Pool {
         member: &Member,
         topic: &'static str,
         body: Vec<u8>,
+        max_answer: usize,
     ) -> Result<Vec<u8>, QueryError> {
         if body.len() > MAX_LARGE_QUERY {
             return Err(QueryError::Refused(format!("the query is larger than {MAX_LARGE_QUERY} bytes")));
@@ -76,13 +77,13 @@ impl Pool {
             && self.connector.is_current(&session)
             && has_proved(&session, member)
             && session.limit_silence(max_silence).is_ok()
-            && let Ok(answer) = self.exchange(session, member, &request).await
+            && let Ok(answer) = self.exchange(session, member, &request, max_answer).await
         {
             return answer;
         }
         // Boxed, because a handshake is large and rare.
         let session = Box::pin(self.connect(member)).await?;
-        self.exchange(session, member, &request).await?
+        self.exchange(session, member, &request, max_answer).await?
     }
 
     /// Closes unused connections, and forgets members that nobody asks.
@@ -121,9 +122,10 @@ impl Pool {
         mut session: Session,
         member: &Member,
         request: &SyncRequest,
+        max_answer: usize,
     ) -> Result<Result<Vec<u8>, QueryError>, CallError> {
         session.send(request, Direction::Request, &self.keyring()).await?;
-        let sealed = session.read_frame(MAX_ANSWER + ENVELOPE).await?;
+        let sealed = session.read_frame(max_answer + ENVELOPE).await?;
         let sealed = sealed.ok_or_else(|| CallError::Io(std::io::ErrorKind::UnexpectedEof.into()))?;
         let answer = match session.open(sealed, Direction::Response, &self.keyring())? {
             SyncReply::Answer(body) => Ok(body.into()),

@@ -133,6 +133,20 @@ async fn queries_and_answers_have_a_maximum_size_also_for_the_node_itself() {
 }
 
 #[tokio::test]
+async fn a_large_answer_needs_a_large_topic_and_a_member_that_takes_it() {
+    let (asking, asked) = pair().await;
+    let mut topics =
+        [("small", asked.queries.subscribe("small")), ("large", asked.queries.subscribe_large("large"))];
+    let taking = asking.queries.clone().with_large_answers();
+    for (queries, index, is_taken) in [(&asking.queries, 1, false), (&taking, 0, false), (&taking, 1, true)] {
+        let (topic, received) = &mut topics[index];
+        let answering = async { received.recv().await.unwrap().answer(Ok(vec![1; 2 * MAX_ANSWER])) };
+        let (answer, ()) = tokio::join!(queries.ask(asked.id, topic, Vec::new(), LIMIT), answering);
+        assert_eq!(answer.is_ok(), is_taken, "{topic}");
+    }
+}
+
+#[tokio::test]
 async fn only_a_large_topic_takes_large_queries() {
     let (asking, asked) = pair().await;
     let mut queries = asked.queries.subscribe_large("ballot");

@@ -41,8 +41,9 @@ impl Topics {
         // A failure drops `reply`.
         let _ = subscriber.send(Query { from, service, body, reply }).await;
         let answer = answer.await.map_err(|_| "it dropped the query")?;
-        if answer.as_ref().map_or_else(String::len, Vec::len) > MAX_ANSWER {
-            return Err(format!("the answer is larger than {MAX_ANSWER} bytes"));
+        let max_answer = max_size.max(MAX_ANSWER);
+        if answer.as_ref().map_or_else(String::len, Vec::len) > max_answer {
+            return Err(format!("the answer is larger than {max_answer} bytes"));
         }
         answer
     }

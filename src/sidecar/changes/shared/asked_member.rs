@@ -77,7 +77,7 @@ impl AskedMember {
         let member = Arc::clone(server.calls.view().member(MemberId(relaying.id))?);
         let facts = member.facts.clone().filter(|facts| facts.service == relaying.service)?;
         (!server.state.tenants.is_pod(&facts.service)).then(|| Self {
-            calls: server.calls.clone(),
+            calls: server.calls.clone().with_large_answers(),
             member,
             facts,
         })
