@@ -27,6 +27,7 @@ async fn until_targets(server: &Machine, expected: &[&str]) {
 }
 
 #[tokio::test]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_restarted_server_misses_a_machine_until_its_removal_however_it_has_stopped() {
     let mut server = Machine::init("s1", &[]).await;
     let witness = server.admit(&["web"], "witness", &[]).await;

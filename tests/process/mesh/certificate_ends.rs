@@ -147,6 +147,7 @@ async fn a_revocation_list_warns_until_a_fresh_one_is_beside_it() {
 }
 
 #[tokio::test]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn an_invitation_warns_when_its_uses_run_out_until_the_group_has_another() {
     let server = Machine::init("s1", &[]).await;
     let invitation = ["web", "--uses", "10", "--ttl", "90d"];

@@ -35,6 +35,7 @@ async fn until_no_problems(server: &Machine) {
 }
 
 #[tokio::test]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_replacement_under_the_old_name_ends_the_lost_machine_and_outlasts_its_removal() {
     let (app, server) = (App::with_body("shop").await, Machine::init("s1", &["--service", "shop"]).await);
     let shop = server.admit(&["shop"], "shop-1", &["--app", &app.endpoint()]).await;

@@ -18,6 +18,7 @@ pub(super) async fn rotate(server: &Machine) {
 }
 
 #[tokio::test]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_token_from_before_two_rotations_admits_a_machine_and_goes_to_no_other_mesh() {
     let (server, stranger) = (Machine::init("s1", &[]).await, Machine::init("other", &[]).await);
     let invitation = server.invite(&["web"]).await;

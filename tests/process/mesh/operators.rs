@@ -71,6 +71,7 @@ fn assert_outcome(outcome: &Outcome, code: i32, text: &str) {
 const ADMIN: &[&str] = &["--role", "admin"];
 
 #[tokio::test]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn an_ended_operator_is_refused_by_absent_members_and_after_a_restore() {
     let (safe, mut server) = (Directory::new(), Machine::init("s1", &[]).await);
     let mut informed = server.admit(&["web"], "informed", &[]).await;
@@ -261,6 +262,7 @@ async fn an_admin_token_that_looks_like_an_operators_signs_but_makes_no_operator
 }
 
 #[tokio::test]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_server_that_does_not_lead_acts_for_an_operator_too() {
     let leader = Machine::init("s1", &[]).await;
     let other = leader.admit(&["--server"], "s2", &[]).await;
@@ -327,6 +329,7 @@ async fn a_signed_change_is_checked_against_the_file_of_the_member_and_the_serve
 }
 
 #[tokio::test]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_member_that_is_still_joining_waits_for_a_server_and_passes_on_a_large_response() {
     let server = Machine::init("s1", &[]).await;
     let ada = Person::added(&server, "ada", ADMIN).await;
@@ -350,6 +353,7 @@ async fn a_member_that_is_still_joining_waits_for_a_server_and_passes_on_a_large
 }
 
 #[tokio::test]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_server_that_has_restarted_or_was_restored_still_names_a_member_that_it_cannot_reach() {
     let (safe, mut server) = (Directory::new(), Machine::init("s1", &[]).await);
     let cut_off = server.admit(&["web"], "cut-off", &[]).await;

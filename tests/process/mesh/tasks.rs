@@ -95,6 +95,7 @@ async fn apply(machine: &Machine, document: &Value) -> Outcome {
 }
 
 #[tokio::test]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn tasks_join_with_an_old_pin_get_names_of_their_own_and_then_need_no_issuer() {
     let (issuer, app) = (Issuer::start().await, App::with_body("web").await);
     let mut entry = issuer.entry("web");

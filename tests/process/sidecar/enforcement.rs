@@ -55,6 +55,7 @@ async fn a_change_of_rules_exits_with_8_while_a_sidecar_may_run_without_it() {
 }
 
 #[tokio::test]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_revocation_and_a_removal_exit_with_8_while_a_member_may_run_without_them() {
     let (server, shop) = mesh().await;
     let web = server.admit(&["web"], "web-1", &[]).await;
@@ -91,6 +92,7 @@ async fn an_audit_fails_a_denial_but_not_a_permission() {
 }
 
 #[tokio::test]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn one_command_takes_over_what_members_knew_beyond_a_backup() {
     let (mut server, mut shop) = mesh().await;
     let mut stale = server.admit(&["shop"], "shop-2", &["--app", "127.0.0.1:9"]).await;
