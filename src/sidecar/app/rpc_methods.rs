@@ -58,7 +58,7 @@ impl Answers {
             shared::RECOLLECTION_METHOD => shared::answer_recollection(state, &question).await,
             shared::VOTE_METHOD => self.voter.answer(question).await,
             shared::CHECK_METHOD => {
-                shared::answer_check(Arc::clone(&self.changes), &self.voter, question).await
+                shared::answer_check(Arc::<Changes>::clone(&self.changes), &self.voter, question).await
             }
             canary::COUNTS_METHOD => {
                 observations.progress.record_query(clock::now());

@@ -79,7 +79,11 @@ impl Changes {
     }
 
     fn for_request(self: Arc<Self>, change: &ChangeRequest) -> Arc<Self> {
-        match change.relayed_by.as_ref().and_then(|member| AskedMember::find(&self, member)) {
+        match change
+            .relayed_by
+            .as_ref()
+            .and_then(|member| AskedMember::find(&self.state, &self.calls, member))
+        {
             None => self,
             asked => Arc::new(Self { asked, ..Self::clone(&self) }),
         }
@@ -191,7 +195,12 @@ impl SharedBackend for Changes {
         Box::pin(async move {
             Ok(self
                 .voter()
-                .collect_votes(&self.calls, (entries, changed), silence, self.asked.as_ref())
+                .collect_votes(
+                    &self.calls,
+                    (entries, changed),
+                    silence,
+                    self.asked.as_ref().map(|asked| &*asked.facts),
+                )
                 .await)
         })
     }

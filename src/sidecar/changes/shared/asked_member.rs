@@ -8,13 +8,14 @@ use http::StatusCode;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::vote::{Ballot, RETRY_DELAY, VERIFICATION_TIME, Voter, attempt_timeout, shutting_down};
-use crate::{Changes, EntryWarnings, SharedBackend as _, Silence};
+use crate::backend::{EntryWarnings, SharedBackend, Silence};
 use outrigger_admin::{Problem, changes::RelayingMember};
 use outrigger_api::sidecar::{ConfigFindings, RejectionFindings};
 use outrigger_membership::{Facts, Member, MemberId};
 use outrigger_process::{
     calls::{CALL_TIMEOUT, CallError, MemberCalls},
     queries::{Question, reply},
+    state::ProcessState,
 };
 use outrigger_rpc::Refusal;
 use outrigger_rt::clock;
@@ -68,16 +69,16 @@ impl Checked {
 pub struct AskedMember {
     calls: MemberCalls,
     member: Arc<Member>,
-    pub(super) facts: Arc<Facts>,
+    pub(crate) facts: Arc<Facts>,
 }
 
 impl AskedMember {
     /// Returns `None` for a member that may not read all entries, or that has given the ID of another service.
-    pub(crate) fn find(server: &Changes, relaying: &RelayingMember) -> Option<Self> {
-        let member = Arc::clone(server.calls.view().member(MemberId(relaying.id))?);
+    pub(crate) fn find(state: &ProcessState, calls: &MemberCalls, relaying: &RelayingMember) -> Option<Self> {
+        let member = Arc::clone(calls.view().member(MemberId(relaying.id))?);
         let facts = member.facts.clone().filter(|facts| facts.service == relaying.service)?;
-        (!server.state.tenants.is_pod(&facts.service)).then(|| Self {
-            calls: server.calls.clone().with_large_answers(),
+        (!state.tenants.is_pod(&facts.service)).then(|| Self {
+            calls: calls.clone().with_large_answers(),
             member,
             facts,
         })
@@ -141,12 +142,16 @@ impl AskedMember {
 }
 
 /// Responds to the server that carries out a change for this member.
-pub async fn answer(own: Arc<Changes>, voter: &Voter, question: Question) -> Result<Bytes, Refusal> {
+pub async fn answer(
+    own: Arc<dyn SharedBackend>,
+    voter: &Voter,
+    question: Question,
+) -> Result<Bytes, Refusal> {
     let _permit = voter.queue.acquire(question.member).await?;
     let unknown = |accepts| if accepts { UnknownNames::Accepted } else { UnknownNames::Refused };
     let result = match question.parse()? {
         Inquiry::Change { ballot, accepts_unknown } => {
-            let (_, shared) = own.reload.current().await.map_err(|_| shutting_down())?;
+            let (_, shared) = voter.reload.current().await.map_err(|_| shutting_down())?;
             let changed = ballot.changed.clone();
             let Some(records) = ballot.records(&shared) else { return reply(&Checked::Lacks) };
             let entries = records.into_iter().map(|record| (record.key(), record.text)).collect();

@@ -17,7 +17,6 @@ use tokio::task::JoinSet;
 use xxhash_rust::xxh64::Xxh64;
 
 use super::{
-    asked_member::AskedMember,
     hidden,
     limit_effect::{self, Load, Observed},
     neighbours::other_sidecars,
@@ -126,7 +125,7 @@ pub fn shutting_down() -> Refusal {
 #[derive(Clone)]
 pub struct Voter {
     state: Arc<ProcessState>,
-    reload: ReloadHandle,
+    pub(super) reload: ReloadHandle,
     registry: Arc<Registry>,
     last_minute: Arc<LastMinute>,
     pub(super) queue: Arc<VoteQueue>,
@@ -277,7 +276,7 @@ impl Voter {
         calls: &MemberCalls,
         (entries, changed): (Vec<(String, Bytes)>, HashSet<String>),
         silence: Silence,
-        asked: Option<&AskedMember>,
+        asked: Option<&Facts>,
     ) -> VoteResult {
         let reroutes = reroutes(changed.iter());
         let records: Vec<Record> =
@@ -320,7 +319,7 @@ impl Voter {
             None
         };
         let (mut asked_node, mut is_concerned) = (own_node, concerned);
-        if let Some(AskedMember { facts, .. }) = asked {
+        if let Some(facts) = asked {
             // Any other vote stays, because the member may have missed the question about the check.
             let is_its_yes = |vote: &mut Vote| *vote.node == *facts.node && vote.is_yes();
             is_concerned = votes.extract_if(.., is_its_yes).next().is_some_and(|vote| vote.concerned);
