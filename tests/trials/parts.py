@@ -184,7 +184,7 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.ALONE, "guides", limit_seconds=1200),
     ],
     "benches": [
-        Entry(Lane.OTHERS, "instructions"),
+        Entry(Lane.ALONE, "instructions"),
     ],
     "random_operations": [
         Entry(Lane.ALONE, "random_operations", "random_operations --minutes 20 --seed 1 2 3 4 5"),

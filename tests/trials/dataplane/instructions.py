@@ -1,5 +1,5 @@
-"""Fails if the instructions of a request differ from their record by more than 3 %. Unlike CPU time, they hardly depend on
-other work on the machine. The record is for a debug build, so this notices more work, and not a lost optimisation."""
+"""Fails if the instructions of a request differ from their record by more than 3 %. Other work on the machine can add
+4 %, so it must be idle. The record is for a debug build, so this notices more work, and not a lost optimisation."""
 
 import json
 import platform
@@ -11,7 +11,7 @@ from harness.needs import need_tools, skip
 from harness.programs import ROOT, echo_app, outrigger_binary
 
 # With the pinned compiler. Change them in the commit that changes the cost, and say why.
-RECORD = {"GET, caller": 369_000, "GET, callee": 539_000, "gRPC, caller": 769_000, "gRPC, callee": 906_000, "POST, alone": 711_000}
+RECORD = {"GET, caller": 367_000, "GET, callee": 520_000, "gRPC, caller": 746_000, "gRPC, callee": 890_000, "POST, alone": 711_000}
 TOLERANCE = 0.03
 
 
