@@ -71,7 +71,6 @@ fn assert_outcome(outcome: &Outcome, code: i32, text: &str) {
 const ADMIN: &[&str] = &["--role", "admin"];
 
 #[tokio::test]
-#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn an_ended_operator_is_refused_by_absent_members_and_after_a_restore() {
     let (safe, mut server) = (Directory::new(), Machine::init("s1", &[]).await);
     let mut informed = server.admit(&["web"], "informed", &[]).await;
@@ -345,10 +344,11 @@ async fn a_member_that_is_still_joining_waits_for_a_server_and_passes_on_a_large
     web.launch().await;
     ada.succeed(&web, &["kv", "put", "key", "value"]).await;
 
-    for text in [routes.clone(), routes.replace("status: 200", "status: 201")] {
+    let changed = routes.replace("status: 200", "status: 201");
+    for (text, size) in [(&routes, routes.len()), (&changed, outrigger::membership::MAX_ANSWER)] {
         fs::write(&file, text).expect("a file");
         let printed = ada.succeed(&web, &["apply", "-f", &file, "-o", "json"]).await;
-        assert!(printed.len() > routes.len(), "{printed}");
+        assert!(printed.len() > size, "{} bytes", printed.len());
     }
 }
 

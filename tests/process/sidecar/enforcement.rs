@@ -55,7 +55,6 @@ async fn a_change_of_rules_exits_with_8_while_a_sidecar_may_run_without_it() {
 }
 
 #[tokio::test]
-#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_revocation_and_a_removal_exit_with_8_while_a_member_may_run_without_them() {
     let (server, shop) = mesh().await;
     let web = server.admit(&["web"], "web-1", &[]).await;

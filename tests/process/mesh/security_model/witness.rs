@@ -99,7 +99,6 @@ async fn capture(mesh: &Mesh, command: &[&str]) -> Seen {
 const CHANGE: &[&str] = &["kv", "put", "outrigger/machines/one", "{}"];
 
 #[tokio::test]
-#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_signed_request_gives_a_member_no_right_at_the_ports_of_others() {
     let mesh = Mesh::start().await;
     let key = mesh.server().path("gossip.key").display().to_string();
@@ -182,7 +181,6 @@ async fn a_signed_change_is_carried_out_once_and_only_as_it_is() {
 }
 
 #[tokio::test]
-#[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn a_signed_read_shows_only_what_it_names_and_only_briefly() {
     let mesh = Mesh::start().await;
     mesh.let_members_show(capture(&mesh, &["kv", "get", "outrigger/ca/changed"]).await.credential());
