@@ -23,6 +23,7 @@ use super::{
 pub(crate) const NOBODY: u32 = 65534;
 /// Keeps the ports apart from those of a sidecar that runs on the developer's machine.
 const PORT_OFFSET: u16 = 6000;
+const SLOW_DISK: &str = "slow_disk.so";
 
 /// A machine; dropping it kills its sidecar and removes its files.
 pub(crate) struct Machine {
@@ -144,6 +145,14 @@ impl Machine {
             .expect("write the configuration");
     }
 
+    /// Makes the disk slow for its sidecar, from the next start on.
+    pub(crate) fn slow_down_disk(&self) {
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support/slow_disk.c");
+        let built =
+            Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([self.path(SLOW_DISK), source]).status();
+        assert!(built.is_ok_and(|status| status.success()), "build {SLOW_DISK}");
+    }
+
     /// Starts its sidecar, and waits until that is ready.
     pub(crate) async fn start(&mut self) {
         self.launch().await;
@@ -156,6 +165,8 @@ impl Machine {
         self.log_start = self.read("log").len();
         let log = || File::options().create(true).append(true).open(self.path("log")).expect("open the log");
         let mut command = self.command(&["run"]);
+        command
+            .envs(Some(self.path(SLOW_DISK)).filter(|path| path.exists()).map(|path| ("LD_PRELOAD", path)));
         self.child = Some(command.stdout(log()).stderr(log()).spawn().expect("start the sidecar"));
         wait_until("the sidecar serves", || self.log().contains("sidecar is serving")).await;
     }

@@ -86,6 +86,12 @@ impl Fence {
         (replica != 0).then_some(StoreId(replica))
     }
 
+    /// Returns the store that this node sends requests to.
+    pub(super) fn latest(&self) -> Option<StoreId> {
+        let latest = self.0.latest.load(Relaxed);
+        (latest != 0).then_some(StoreId(latest))
+    }
+
     /// Returns whether this is the store, including its epoch, that this node sends requests to.
     pub(super) fn is_latest(&self, store: u64) -> bool {
         self.0.latest.load(Relaxed) == store

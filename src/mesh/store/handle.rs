@@ -126,6 +126,12 @@ impl Store {
         *self.embedded()?.inner.founded.borrow()
     }
 
+    /// Returns the id with the only epoch that answers this node; with `None`, any epoch does. It changes before [`Store::id`], which
+    /// waits for the disk, and at a server with an obsolete log for a restart.
+    pub fn asked_id(&self) -> Option<u64> {
+        Some(self.embedded()?.inner.fence.latest()?.0)
+    }
+
     /// Waits until [`Store::id`] is no longer `known`. Cancel-safe.
     pub async fn id_changed(&self, known: Option<u64>) {
         if let Some(mut id) = self.embedded().map(|store| store.inner.founded.clone())

@@ -122,6 +122,8 @@ async fn one_command_takes_over_what_members_knew_beyond_a_backup() {
     })
     .await;
     assert!(insist(&server, &revert).await.contains("nothing to do"));
+    // It then reads the restored entries before it has saved the new epoch.
+    shop.slow_down_disk();
     shop.launch().await;
     insist(&server, &["intentions", "deny", "twice", "--to", "shop"]).await;
     let shown = eventually("shop-1 tells what it knew", async || {

@@ -182,7 +182,7 @@ pub(super) async fn run(
             () = drain.reached(Phase::Stopped) => return,
         }
         let Some(records) = latest.borrow_and_update().clone() else { continue };
-        let (target, service, id) = (path.clone(), Arc::clone(&service), store.id());
+        let (target, service, id) = (path.clone(), Arc::clone(&service), store.asked_id());
         let write = move || write(&target, (&records, &service), id, origin);
         let result =
             outrigger_rt::spawn_blocking(write).await.map_err(io::Error::other).and_then(|result| result);

@@ -51,6 +51,8 @@ pub(super) struct Follower {
     revision: Revision,
     /// The store that `revision` belongs to, with its epoch.
     store_id: Option<u64>,
+    /// Whether the last complete read began while any epoch of the store would have answered. The store's id ends that with a new read.
+    is_epoch_unknown: bool,
     /// Since when the store is behind the known revision.
     behind_since: Option<Mono>,
     /// How long it may be behind.
@@ -99,6 +101,7 @@ impl Follower {
         }
         Self {
             store_id: store.id(),
+            is_epoch_unknown: false,
             store,
             reload,
             persist_tx,
@@ -177,6 +180,7 @@ impl Follower {
     async fn read(&mut self) -> Result<(), FollowError> {
         let server_changed = self.store.server_changed();
         let store_id = self.store.id();
+        self.is_epoch_unknown = self.store.embedded().is_some() && self.store.asked_id().is_none();
         if self.has_old_copy {
             self.update_copy().await?;
         }
@@ -328,6 +332,10 @@ impl Follower {
     /// Saves the shared configuration without the changes of running rollouts: a change that crashes sidecars must not
     /// be applied again when they restart.
     fn persist(&self) {
+        // They may be from after a restore, and would replace the copy that has to be set aside.
+        if self.is_epoch_unknown {
+            return;
+        }
         let records = SharedRecords { revision: self.revision, items: self.stored.shared() };
         // Without a rollout they are the applied ones, which need not be in memory twice.
         let records = if records == *self.applied { Arc::clone(&self.applied) } else { Arc::new(records) };
