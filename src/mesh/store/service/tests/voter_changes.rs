@@ -99,12 +99,9 @@ impl Servers {
         let founded = servers.running[&FIRST].0.inner.founded.clone();
         servers.until("the store has an id", || founded.borrow().is_some()).await;
         servers.peers.send_modify(|peers| Arc::make_mut(peers)[0].store = *founded.borrow());
-        for id in 2..=count {
-            servers.open(id).await;
-            let fence = &servers.running[&id].0.inner.fence;
-            servers.until("a server is admitted", || fence.replica().is_some()).await;
-            let peer = voter(servers.peers.borrow().last().unwrap());
-            servers.node(FIRST).add_learner(id, peer).await.unwrap();
+        // The autopilot removes a third learner, so further servers wait until some of these vote.
+        for id in 2..=3 {
+            servers.add_learner(id).await;
         }
         // The call fails if the autopilot writes the second entry first, so only the outcome counts.
         let changed = servers.node(FIRST).set_voters(voters.to_vec()).await;
@@ -113,8 +110,19 @@ impl Servers {
             !status.is_changing && status.voter_ids().eq(voters.iter().copied())
         };
         servers.until(&format!("the voters are set ({changed:?})"), has_voters).await;
+        for id in 4..=count {
+            servers.add_learner(id).await;
+        }
         servers.until_all_applied().await;
         servers
+    }
+
+    async fn add_learner(&mut self, id: u64) {
+        self.open(id).await;
+        let fence = &self.running[&id].0.inner.fence;
+        self.until("a server is admitted", || fence.replica().is_some()).await;
+        let peer = voter(self.peers.borrow().last().unwrap());
+        self.node(FIRST).add_learner(id, peer).await.unwrap();
     }
 
     async fn open(&mut self, id: u64) {
