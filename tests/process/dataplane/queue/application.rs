@@ -6,6 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    future::poll_fn,
     time::Duration,
 };
 
@@ -160,6 +161,16 @@ impl Jobs {
         if fails || self.0.borrow().sick.contains(&instance) { 503 } else { 200 }
     }
 
+    /// A health check ends when the sidecar has `left`. It has timed out then, as on a busy machine, and has freed its slot.
+    async fn run_unless_abandoned_check(&self, job: usize, left: impl Future) -> Option<u16> {
+        let is_check = self.0.borrow().started[job].path == "/healthz";
+        tokio::select! {
+            biased;
+            _ = left, if is_check => None,
+            status = self.run(job) => Some(status),
+        }
+    }
+
     async fn serve(self, instance: usize, mut connection: Connection) {
         let _counted = self.count(Kind::Connection, instance);
         if is_http2(&connection.wire.stream).await {
@@ -199,7 +210,9 @@ impl Jobs {
         }
         let forged = FORGED.iter().filter(|_| request.target().starts_with("/forge"));
         let fields: String = forged.flat_map(|(name, value)| [name, ": ", value, "\r\n"]).collect();
-        let status = self.run(job).await;
+        let Some(status) = self.run_unless_abandoned_check(job, connection.until_closed()).await else {
+            return;
+        };
         connection.send(format!("HTTP/1.1 {status} Done\r\n{fields}content-length: 0\r\n\r\n")).await;
     }
 
@@ -217,7 +230,8 @@ impl Jobs {
             let _ = stream.flow_control().release_capacity(part.len());
         }
         self.keep_body(job, body, matches!(stream.trailers().await, Ok(Some(_))));
-        let status = self.run(job).await;
+        let reset = poll_fn(|context| respond.poll_reset(context));
+        let Some(status) = self.run_unless_abandoned_check(job, reset).await else { return };
         let mut response = match head.headers.get("content-type") {
             Some(grpc) => http::Response::builder()
                 .header("content-type", grpc)

@@ -62,7 +62,7 @@ async fn no_body_is_lost_at_a_stopped_application_with_http1_between_the_sidecar
 #[tokio::test]
 async fn an_instance_that_fails_its_own_health_check_gets_no_request() {
     let check =
-        json!({ "path": "/healthz", "interval": "200ms", "timeout": "190ms", "unhealthy_threshold": 1 });
+        json!({ "path": "/healthz", "interval": "2s", "timeout": "1900ms", "unhealthy_threshold": 1 });
     let service = Service::start(1, json!({ "service": { "health_check": check } })).await;
     let mut service = Service { config: json!({}), ..service };
     service.add_instance().await;
