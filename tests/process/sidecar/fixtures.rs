@@ -32,9 +32,9 @@ use crate::support::{
     sidecar::{Directory, free_address, run, with},
 };
 
-/// The commits of the releases, the oldest first. The last is a candidate for 0.6.0, which that release replaces.
+/// The commits of the releases, the oldest first.
 pub(crate) const RELEASES: [&str; 7] =
-    ["4cb80de", "886e3b04", "5a321173", "19f6c5b3", "d884aeb8", "f3e57673", "84608e96"];
+    ["4cb80de", "886e3b04", "5a321173", "19f6c5b3", "d884aeb8", "f3e57673", "9e13553e"];
 /// The releases that store a long history, change notes, canaries, rollouts and idempotency records.
 const SINCE_0_2: &[&str] = RELEASES.split_at(1).1;
 /// The releases that store quotas, the directories of `init` and `join`, invitations and a replicated authority.

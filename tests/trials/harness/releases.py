@@ -12,7 +12,9 @@ from harness.needs import skip
 from harness.programs import ROOT, TARGET
 
 # The commit of the last release. docs/internals/releasing.md lists all of them.
-LAST = "f3e57673"
+LAST = "9e13553e"
+# For the trials of what only sidecars of this release need.
+RELEASE_0_5 = "f3e57673"
 
 
 def last_release() -> Path:

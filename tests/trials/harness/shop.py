@@ -19,7 +19,7 @@ from harness.hosts import free_ports
 from harness.member import Member, merged
 from harness.mesh import Mesh
 from harness.programs import outrigger
-from harness.releases import last_release
+from harness.releases import LAST, release
 from harness.sidecar import Config
 from harness.trial import Trial
 
@@ -176,12 +176,13 @@ class Shop(Mesh):
 
 
 @contextlib.contextmanager
-def open_shop(names: tuple[str, ...] = NODES, has_store: bool = False, older: tuple[str, ...] = ()) -> Iterator[Shop]:
-    """The sidecars in `older` run the last release."""
+def open_shop(names: tuple[str, ...] = NODES, has_store: bool = False, older: tuple[str, ...] = (),
+              commit: str = LAST) -> Iterator[Shop]:
+    """The sidecars in `older` run the release of `commit`."""
     with Trial() as trial:
         shop = Shop(trial, names, has_store)
         for name in older:
-            shop.nodes[name].program = last_release()
+            shop.nodes[name].program = release(commit)
         with shop:
             yield shop
 

@@ -6,7 +6,7 @@
 churn   Disposable members join and are killed, 20 at a time, while the root is rotated. Then nothing of them may be left: the store,
         the record of trust, the targets and the metrics are no larger than after the first tenth. It waits twice until they are forgotten.
 kinds   A lasting machine that stops is reported, and one that restarts is not. A disposable member restarts, and returns after it was
-        cut off, but its files are worthless once it is forgotten. An invitation is converted, with the machines of the last release.
+        cut off, but its files are worthless once it is forgotten. An invitation is converted, with the machines of release 0.5.
 
 Each takes ten minutes or more."""
 
@@ -29,7 +29,7 @@ from harness.hosts import LOCAL, release_ports
 from harness.joined import METRICS, Joined
 from harness.processes import end, go_on, kill, stop
 from harness.programs import echo_app, outrigger_binary
-from harness.releases import last_release
+from harness.releases import RELEASE_0_5, release
 
 AT_ONCE = 20
 # Only a broken program reaches them.
@@ -168,7 +168,7 @@ def upgrade(site: Site) -> None:
 
 
 def conversion(site: Site) -> None:
-    """Begins with a mesh of the last release."""
+    """Begins with a mesh of release 0.5."""
     invitation, last = site.server.invitation("old", 9), site.server.program
     group = [site.add(f"old-{number}", invitation, last) for number in range(3)]
     single = site.add("single", site.server.invitation("old"), last)
@@ -181,7 +181,7 @@ def conversion(site: Site) -> None:
     done = site.run("invite", "--make-disposable", invitation[-1], "--earlier", "old-*")
     check(done.returncode == 0 and "3 machines" in done.stdout and "single" in done.stderr, "it converts the group", done)
     wait_for(lambda: site.absent() == {"single"}, "only the lasting machine is absent", PATIENCE, site.absent)
-    check(site.caller.call("old")[0] == 200, "a converted machine of the last release goes on serving")
+    check(site.caller.call("old")[0] == 200, "a converted machine of release 0.5 goes on serving")
     check(site.run("members", "remove", "single").returncode == 0, "the lasting machine is removed")
     kill(group[1].child)
 
@@ -233,7 +233,7 @@ def main() -> None:
             if options.case == "churn":
                 churn(Site(Path(folder), processes), options.members)
             else:
-                kinds(Site(Path(folder), processes, str(last_release())))
+                kinds(Site(Path(folder), processes, str(release(RELEASE_0_5))))
         except SystemExit:
             for log in sorted(Path(folder).glob("*/log"))[:16]:
                 print(f"--- {log.parent.name}", *log.read_text().splitlines()[-15:], sep="\n")

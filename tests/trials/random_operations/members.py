@@ -74,10 +74,7 @@ class JoinedMember(NetworkMember):
         return self.release.environment() | {"OUTRIGGER_DIR": str(self.disk), "OUTRIGGER_SETTINGS": settings}
 
     def command_environment(self) -> dict[str, str]:
-        # Sidecars of release 0.5 take no signed requests.
-        is_mixed = any(other.release.program != self.release.program for other in self.mesh.nodes.values())
-        return self.environment() | {"OUTRIGGER_ADMIN": ADMIN, "OUTRIGGER_TOKEN_FILE": str(self.token),
-                                     "OUTRIGGER_SEND_TOKEN": str(int(is_mixed))}
+        return self.environment() | {"OUTRIGGER_ADMIN": ADMIN, "OUTRIGGER_TOKEN_FILE": str(self.token)}
 
     def command_line(self, *arguments: object) -> list[object]:
         return [*self.launcher, self.release.program, *arguments]

@@ -194,10 +194,9 @@ def record(program: Path) -> tuple[dict[str, Exchange], Any]:
             session.send(method, "/v1/drain")
         session.send("POST", "/v1/members/remove", {"node": "nobody"}, expect=409)
         session.send("GET", "/v1/members/targets")
-        # The last release has no such path, and no sidecar of the demo runs the authority.
-        if session.peek("pay-1", "/v1/operators"):
-            session.send("GET", "/v1/operators")
-            session.send("POST", "/v1/operators", {"end": "initial"}, expect=409)
+        session.send("GET", "/v1/operators")
+        # No sidecar of the demo runs the authority.
+        session.send("POST", "/v1/operators", {"end": "initial"}, expect=409)
         return session.exchanges, session.peek("pay-1", OPENAPI)
 
 

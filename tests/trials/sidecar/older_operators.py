@@ -13,7 +13,7 @@ from harness.checks import check, wait_for
 from harness.joined import Joined
 from harness.processes import end
 from harness.programs import echo_app, outrigger_binary
-from harness.releases import last_release
+from harness.releases import RELEASE_0_5, release
 
 SECONDS = 60
 
@@ -111,7 +111,7 @@ def trial(folder: Path, last: str, app: str, processes: contextlib.ExitStack) ->
 
 def main() -> None:
     with tempfile.TemporaryDirectory() as folder, echo_app() as app, contextlib.ExitStack() as processes:
-        trial(Path(folder), str(last_release()), app, processes)
+        trial(Path(folder), str(release(RELEASE_0_5)), app, processes)
 
 
 if __name__ == "__main__":

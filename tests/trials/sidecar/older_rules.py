@@ -5,6 +5,7 @@ import json
 from typing import Any
 
 from harness.checks import check, wait_for
+from harness.releases import RELEASE_0_5
 from harness.shop import Shop, open_shop
 
 SECONDS = 30
@@ -33,7 +34,7 @@ def until(shop: Shop, caller: str, path: str, expected: list[int]) -> None:
 
 
 def main() -> None:
-    with open_shop(("edge-1", "web-1", "cart-1", *INSTANCES), has_store=True, older=("pay-2",)) as shop:
+    with open_shop(("edge-1", "web-1", "cart-1", *INSTANCES), has_store=True, older=("pay-2",), commit=RELEASE_0_5) as shop:
         tls = {"mode": "mesh", "identity": "spiffe://mesh.local/service/pay"}
         services = {name: {"endpoints": [shop.nodes[name].inbound], "tls": tls} for name in INSTANCES}
         routes = [{"match": {"hosts": [name]}, "service": name} for name in INSTANCES]
