@@ -1,6 +1,7 @@
 """Provides the binary of the last release, for trials of a mesh with two releases. As a program, it builds that
 release, or that of the given commit, and prints its path. Standard library only."""
 
+import fcntl
 import os
 import shutil
 import subprocess
@@ -26,8 +27,12 @@ def release(commit: str) -> Path:
     if commit == LAST and (given := os.environ.get("OUTRIGGER_LAST_BIN")):
         return Path(given)
     program = TARGET / "released" / "-".join([commit, *features(commit)]) / "outrigger"
-    if not program.exists():
-        build(commit, program)
+    program.parent.mkdir(parents=True, exist_ok=True)
+    # Trials run side by side, and would build in the same directory.
+    with program.with_name("lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not program.exists():
+            build(commit, program)
     return program
 
 
