@@ -74,10 +74,10 @@ class Session:
         status, answer = self.ask(node, path)
         return json.loads(answer) if status == 200 else {}
 
-    def make_leader(self) -> bool:
-        status = self.peek(LEADER, "/v1/raft")
+    def make_leader(self, node: str) -> bool:
+        status = self.peek(node, "/v1/raft")
         if status.get("role") != "leader":
-            self.ask(LEADER, "/v1/raft/transfer-leader", "POST", json.dumps({"node": LEADER}))
+            self.ask(node, "/v1/raft/transfer-leader", "POST", json.dumps({"node": node}))
         return status.get("role") == "leader" and len(status["voters"]) == 3
 
     def read_all(self) -> None:
@@ -96,7 +96,12 @@ def demo(program: Path) -> Iterator[Session]:
             read = Path(output.name).read_text
             wait_for(lambda: "leads the store" in read(), "the demo has a store", READY_SECONDS)
             session = Session(read())
-            wait_for(session.make_leader, f"{LEADER} leads three voters", READY_SECONDS)
+            # Two in turn, so that the history has a transfer, whoever was elected first.
+            for node in ("pay-1", LEADER):
+                wait_for(lambda: session.make_leader(node), f"{node} leads three voters", READY_SECONDS)
+            for node in (LEADER, "edge"):
+                wait_for(lambda: f"transferred to {LEADER}" in session.ask(node, "/v1/state/log")[1],
+                         f"the history at {node} has the transfer", READY_SECONDS)
             wait_for(lambda: session.peek("edge", "/v1/kv?prefix=trial/"), "the client reads the store", READY_SECONDS)
             yield session
         finally:
