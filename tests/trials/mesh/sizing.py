@@ -14,13 +14,14 @@ import re
 import statistics
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
 from harness import testnet
 from harness.checks import check, check_quietly, measured
 from harness.hosts import LOCAL, ask
-from harness.joined import METRICS, Joined
+from harness.joined import AUTHORITY, METRICS, Joined
 from harness.needs import need_tools, skip
 from harness.processes import cpu_seconds, end
 from harness.programs import echo_app
@@ -34,11 +35,12 @@ PERIOD_SECONDS = 122
 def count_packets(server: Joined) -> None:
     ports = ", ".join(map(str, server.ports.values()))
     done = LOCAL.run("nft", "-f", "-", input=f"""table ip sizing {{
-        counter hellos {{}}; counter everybody {{}}; counter server {{}}
+        counter hellos {{}}; counter authority {{}}; counter everybody {{}}; counter server {{}}
         chain input {{
             type filter hook input priority 0
             counter name everybody
             meta l4proto tcp @ih,0,24 0x160301 counter name hellos
+            tcp dport {server.ports[AUTHORITY]} @ih,0,24 0x160301 counter name authority
             th sport {{ {ports} }} counter name server
             th dport {{ {ports} }} counter name server
         }}
@@ -46,15 +48,24 @@ def count_packets(server: Joined) -> None:
     check_quietly(done.returncode == 0, "nftables counts", done.stderr)
 
 
-def counted(name: str, unit: str) -> int:
-    """Reads a counter, and resets it."""
-    return json.loads(LOCAL.run("nft", "-j", "reset", "counter", "ip", "sizing", name).stdout)["nftables"][-1]["counter"][unit]
+def counted(name: str, unit: str, action: str = "reset") -> int:
+    """Reads a counter. The action `list` leaves it as it is."""
+    return json.loads(LOCAL.run("nft", "-j", action, "counter", "ip", "sizing", name).stdout)["nftables"][-1]["counter"][unit]
 
 
-def state_exchanges(members: list[Joined]) -> int:
-    """Members that have joined together make these periodic calls in waves, so two periods differ in their number."""
+def total_of(series: str, members: list[Joined]) -> int:
+    """Adds up the metrics that match the pattern `series`."""
     metrics = "".join(ask(f"127.0.0.1:{member.ports[METRICS]}", "/metrics")[1] for member in members)
-    return sum(map(int, re.findall(r'^outrigger_gossip_push_pulls_total{result="ok"} (\d+)', metrics, re.MULTILINE)))
+    return sum(map(int, re.findall(rf"^{series} (\d+)", metrics, re.MULTILINE)))
+
+
+def periodic_calls(members: list[Joined]) -> Counter[str]:
+    """Members that have joined together make these calls in waves, so two periods differ in their number.
+    A member compares its clock every five minutes, on the port of the authority, which does not count that as a request."""
+    return Counter({
+        "state exchanges": total_of('outrigger_gossip_push_pulls_total{result="ok"}', members),
+        "comparisons of clocks": counted("authority", "packets", "list") - total_of("outrigger_ca_requests_total{.*}", members[:1]),
+    })
 
 
 def measure_rest(members: list[Joined]) -> float:
@@ -105,14 +116,17 @@ def grow(folder: Path, sizes: list[int], profile: str) -> None:
                 # Without a rule, the called sidecar denies it.
                 check_quietly(status == 403, f"the first call of {member.name} arrives", (status, text))
             time.sleep(SETTLING_SECONDS)
-            before = state_exchanges(members)
+            before = periodic_calls(members)
             rate = measure_rest(members)
-            at_rest = state_exchanges(members) - before
+            at_rest = periodic_calls(members) - before
             with contextlib.ExitStack() as newcomers:
                 each = handshakes_per_start(lambda number: server.invite(f"new-{size}-{number}", "s0", app), rate, newcomers)
-                with_starts = state_exchanges(members) - before - at_rest
-            check(with_starts < at_rest + size, f"  {with_starts} state exchanges beside {STARTS} starts, and {at_rest} at rest")
-            handshakes.append(each - (with_starts - at_rest) / STARTS)
+                with_starts = periodic_calls(members) - before - at_rest
+            for kind in before:
+                # A wave has at most one call of each member, while a call for each start would make many more.
+                check(with_starts[kind] < at_rest[kind] + size,
+                      f"  {with_starts[kind]} {kind} beside {STARTS} starts, and {at_rest[kind]} at rest")
+            handshakes.append(each - (with_starts.total() - at_rest.total()) / STARTS)
             measured(f"a start causes {handshakes[-1]:.1f} handshakes, beside {rate:.1f} per second at rest")
             check_logs(members, f"among {size}", ended_prefix="new-")
         check(0 < max(handshakes) <= 1.2 * handshakes[0], "the handshakes of a start grow by less than a fifth", handshakes)
