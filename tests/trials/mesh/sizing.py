@@ -124,7 +124,7 @@ def grow(folder: Path, sizes: list[int], profile: str) -> None:
                 with_starts = periodic_calls(members) - before - at_rest
             for kind in before:
                 # A wave has at most one call of each member, while a call for each start would make many more.
-                check(with_starts[kind] < at_rest[kind] + size,
+                check(with_starts[kind] <= at_rest[kind] + len(members),
                       f"  {with_starts[kind]} {kind} beside {STARTS} starts, and {at_rest[kind]} at rest")
             handshakes.append(each - (with_starts.total() - at_rest.total()) / STARTS)
             measured(f"a start causes {handshakes[-1]:.1f} handshakes, beside {rate:.1f} per second at rest")
