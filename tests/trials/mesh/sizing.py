@@ -122,9 +122,9 @@ def grow(folder: Path, sizes: list[int], profile: str) -> None:
             with contextlib.ExitStack() as newcomers:
                 each = handshakes_per_start(lambda number: server.invite(f"new-{size}-{number}", "s0", app), rate, newcomers)
                 with_starts = periodic_calls(members) - before - at_rest
-            for kind in before:
-                # A wave has at most one call of each member, while a call for each start would make many more.
-                check(with_starts[kind] <= at_rest[kind] + len(members),
+            # All members may compare their clocks in one period. A call of each member for each start would make many more.
+            for kind, most in (("state exchanges", size - 1), ("comparisons of clocks", len(members))):
+                check(with_starts[kind] <= at_rest[kind] + most,
                       f"  {with_starts[kind]} {kind} beside {STARTS} starts, and {at_rest[kind]} at rest")
             handshakes.append(each - (with_starts.total() - at_rest.total()) / STARTS)
             measured(f"a start causes {handshakes[-1]:.1f} handshakes, beside {rate:.1f} per second at rest")
