@@ -85,7 +85,7 @@ PARTS: dict[str, list[Entry]] = {
         quick(Lane.CLUSTERS, "membership"),
         Entry(Lane.ALONE, "rate_limits"),
         quick(Lane.CLUSTERS, "faults"),
-        Entry(Lane.CLUSTERS, "restarts rolling only first_process"),
+        Entry(Lane.CLUSTERS, "restarts rolling only workers first_process"),
         quick(Lane.CLUSTERS, "steps"),
         Entry(Lane.ALONE, "votes"),
         Entry(Lane.ALONE, "many_routes"),

@@ -1,6 +1,11 @@
 //! Accepts connections. The loop survives errors of single connections and shortages of resources.
 
-use std::{io, net::SocketAddr};
+use std::{
+    future::poll_fn,
+    io,
+    net::SocketAddr,
+    task::{Context, Poll},
+};
 
 use tokio::net::{TcpListener, TcpStream};
 
@@ -9,11 +14,10 @@ use super::descriptors;
 /// Connections that a closing socket still accepts: the longest queue of the kernel. Clients may refill it for ever.
 const MAX_BACKLOG: usize = 65_535;
 
-/// One listening socket, or two for the two IP versions.
+/// The listening sockets of one port, such as those of the two IP versions.
 #[derive(Debug)]
 pub struct TcpAcceptor {
-    listener: TcpListener,
-    secondary: Option<TcpListener>,
+    listeners: Vec<TcpListener>,
     is_exhausted: bool,
 }
 
@@ -23,30 +27,23 @@ impl TcpAcceptor {
     /// # Errors
     /// If the socket cannot be registered with the runtime.
     pub fn new(listener: std::net::TcpListener) -> io::Result<Self> {
-        Ok(Self { listener: TcpListener::from_std(listener)?, secondary: None, is_exhausted: false })
+        Self::of_all(vec![listener])
     }
 
-    /// Also accepts from `secondary`.
+    /// As [`Self::new`], for several sockets.
     ///
     /// # Errors
-    /// If the socket cannot be registered with the runtime.
-    pub fn with_secondary(mut self, secondary: Option<std::net::TcpListener>) -> io::Result<Self> {
-        self.secondary = secondary.map(TcpListener::from_std).transpose()?;
-        Ok(self)
+    /// If a socket cannot be registered with the runtime.
+    pub fn of_all(listeners: Vec<std::net::TcpListener>) -> io::Result<Self> {
+        let listeners = listeners.into_iter().map(TcpListener::from_std).collect::<io::Result<_>>()?;
+        Ok(Self { listeners, is_exhausted: false })
     }
 
     /// Returns the next connection. Never fails: aborted connections are skipped; during a shortage of descriptors or
     /// memory it retries, and logs the shortage once until it is over. Cancel-safe.
     pub async fn accept(&mut self) -> (TcpStream, SocketAddr) {
         loop {
-            let accepted = match &self.secondary {
-                None => self.listener.accept().await,
-                Some(secondary) => tokio::select! {
-                    accepted = self.listener.accept() => accepted,
-                    accepted = secondary.accept() => accepted,
-                },
-            };
-            match accepted {
+            match poll_fn(|context| self.poll_accept(context)).await {
                 Ok(accepted) => {
                     if std::mem::take(&mut self.is_exhausted) {
                         tracing::info!("listener accepts connections again");
@@ -65,12 +62,20 @@ impl TcpAcceptor {
         }
     }
 
+    fn poll_accept(&mut self, context: &mut Context<'_>) -> Poll<io::Result<(TcpStream, SocketAddr)>> {
+        for at in 0..self.listeners.len() {
+            if let Poll::Ready(accepted) = self.listeners[at].poll_accept(context) {
+                // It goes last, so that a busy socket cannot starve the others.
+                self.listeners.rotate_left(at + 1);
+                return Poll::Ready(accepted);
+            }
+        }
+        Poll::Pending
+    }
+
     /// Returns the sockets, with the connections that wait in their queues.
     pub fn into_sockets(self) -> impl Iterator<Item = std::net::TcpListener> {
-        [Some(self.listener), self.secondary]
-            .into_iter()
-            .flatten()
-            .filter_map(|socket| socket.into_std().ok())
+        self.listeners.into_iter().filter_map(|socket| socket.into_std().ok())
     }
 
     /// Returns the connections that the kernel has already completed; then the socket closes. Asks the kernel itself,
@@ -103,4 +108,21 @@ fn is_connection_error(error: &io::Error) -> bool {
         error.kind(),
         io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset | io::ErrorKind::Interrupted
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_busy_socket_does_not_starve_the_others() {
+        let sockets: Vec<_> =
+            (0..3).flat_map(|_| crate::bind("127.0.0.1:0".parse().unwrap(), 1).unwrap()).collect();
+        let addresses: Vec<_> = sockets.iter().map(|socket| socket.local_addr().unwrap()).collect();
+        let _clients = [0, 0, 0, 1, 2].map(|at| std::net::TcpStream::connect(addresses[at]).unwrap());
+        let mut acceptor = TcpAcceptor::of_all(sockets).unwrap();
+        for address in addresses {
+            assert_eq!(acceptor.accept().await.0.local_addr().unwrap(), address);
+        }
+    }
 }

@@ -33,7 +33,8 @@ impl KeptSockets {
         std::mem::replace(&mut self.dns.lock().unwrap_or_else(PoisonError::into_inner), socket)
     }
 
-    /// As [`bind`](crate::bind), but takes kept sockets first.
+    /// As [`bind`](crate::bind), but takes the kept sockets first. These may be more than `count`: closing one would reset the
+    /// connections in its queue.
     ///
     /// # Errors
     /// As [`bind`](crate::bind).
@@ -41,7 +42,7 @@ impl KeptSockets {
         self.bind_family(address, count, Families::KernelDefault)
     }
 
-    /// As [`bind_other_family`](crate::bind_other_family), but takes kept sockets first.
+    /// As [`Self::bind`], for [the other IP version](crate::bind_other_family).
     ///
     /// # Errors
     /// As [`bind`](crate::bind).
@@ -66,13 +67,13 @@ impl KeptSockets {
             socket.local_addr().is_ok_and(|own| own == address)
                 && (!address.ip().is_unspecified() || is_twin() == (families == Families::V6Only))
         };
-        let mut sockets: Vec<_> = kept.extract_if(.., fits).take(count).collect();
+        let mut sockets: Vec<_> = kept.extract_if(.., fits).collect();
         if sockets.is_empty() && probe_family(address, families).is_err() {
             // The listener may have moved to an address that overlaps with its former one.
             kept.retain(|socket| socket.local_addr().is_ok_and(|own| own.port() != address.port()));
             probe_family(address, families)?;
         }
-        sockets.extend(bind_shared(address, count - sockets.len(), families)?);
+        sockets.extend(bind_shared(address, count.saturating_sub(sockets.len()), families)?);
         Ok(sockets)
     }
 

@@ -62,7 +62,7 @@ impl DataPlane {
         let outbound = bind_http(&listeners, Direction::Outbound, &params.kept, &mut sockets_by_worker)?;
         let (mut tcp, updates) = TcpListeners::new(&params);
         let initial = tcp.prepare(&listeners)?;
-        // Those of listeners or workers that no longer exist.
+        // Those of listeners that no longer exist.
         drop(params.kept.take_all());
         let application = Arc::clone(&params.snapshot.peek().inbound.cluster.params.name);
         // Clients outside of the mesh have no identity.
@@ -141,15 +141,15 @@ fn bind_http(
 ) -> Result<Option<SocketAddr>, StartError> {
     let Some(listener) = listeners.listener(side) else { return Ok(None) };
     let bind_error = |source| StartError::Bind { side: side.as_str(), source };
-    let sockets = kept.bind(listener.address, sockets_by_worker.len()).map_err(bind_error)?;
+    let workers = sockets_by_worker.len();
+    let mut sockets = kept.bind(listener.address, workers).map_err(bind_error)?;
     let address = sockets.first().and_then(|socket| socket.local_addr().ok());
-    let never_removed = watch::Sender::new(false);
-    let kind = ListenerKind::Http(side);
-    let mut new = ListenerSocket::for_workers(sockets, &kind, listener.balance_connections, &never_removed);
     if let Some(address) = address.filter(|_| listeners.transparent) {
-        let twins = kept.bind_other_family(address, sockets_by_worker.len()).map_err(bind_error)?;
-        new.iter_mut().zip(twins).for_each(|(socket, twin)| socket.other_family = Some(twin));
+        sockets.extend(kept.bind_other_family(address, workers).map_err(bind_error)?);
     }
+    let (kind, never_removed) = (ListenerKind::Http(side), watch::Sender::new(false));
+    let new =
+        ListenerSocket::for_workers((sockets, workers), &kind, listener.balance_connections, &never_removed);
     sockets_by_worker.iter_mut().zip(new).for_each(|(sockets, socket)| sockets.push(socket));
     Ok(address)
 }

@@ -194,7 +194,7 @@ impl TcpListeners {
             Handler::Entry(entry) => (ListenerKind::Entry(Arc::new(Live::new(Arc::clone(entry)))), false),
         };
         let removed = watch::Sender::new(false);
-        let worker_sockets = ListenerSocket::for_workers(sockets, &kind, balance, &removed);
+        let worker_sockets = ListenerSocket::for_workers((sockets, count), &kind, balance, &removed);
         Ok(Step::Open(Listener { address, handler, kind, removed }, worker_sockets))
     }
 

@@ -304,9 +304,7 @@ pub(super) enum ListenerKind {
 pub(super) struct ListenerSocket {
     kind: ListenerKind,
     load: Arc<Load>,
-    listener: std::net::TcpListener,
-    /// The same port in the other address family.
-    pub(super) other_family: Option<std::net::TcpListener>,
+    listeners: Vec<std::net::TcpListener>,
     handover_rx: mpsc::Receiver<Handover>,
     removed: watch::Receiver<bool>,
 }
@@ -315,27 +313,34 @@ impl ListenerSocket {
     /// Returns the sockets, if it belongs to the outbound listener.
     pub(super) fn outbound_sockets(&self) -> impl Iterator<Item = &std::net::TcpListener> {
         let is_outbound = matches!(self.kind, ListenerKind::Http(Direction::Outbound));
-        std::iter::once(&self.listener).chain(&self.other_family).filter(move |_| is_outbound)
+        self.listeners.iter().filter(move |_| is_outbound)
     }
 
-    /// Creates the doors of one listener, whose sockets are for one worker each. `removed` is set to true when a reload
-    /// removes the listener. If it is dropped, the listener is permanent.
+    /// Deals the sockets of one listener out to the workers. `removed` is set to true when a reload removes the listener. If it
+    /// is dropped, the listener is permanent.
     pub(super) fn for_workers(
-        sockets: Vec<std::net::TcpListener>,
+        (sockets, workers): (Vec<std::net::TcpListener>, usize),
         kind: &ListenerKind,
         balance: bool,
         removed: &watch::Sender<bool>,
     ) -> Vec<Self> {
-        let (load, handover_rx) = Load::new(sockets.len(), balance);
-        let socket = |(listener, handover_rx)| Self {
+        // The kernel gives each socket of an address the same share, so a worker with one more would get too many connections.
+        let is_even = sockets
+            .chunk_by(|one, next| one.local_addr().ok() == next.local_addr().ok())
+            .all(|of_address| of_address.len().is_multiple_of(workers));
+        let (load, handover_rx) = Load::new(workers, balance || !is_even);
+        let without_sockets = |handover_rx| Self {
             kind: kind.clone(),
             load: Arc::clone(&load),
-            listener,
-            other_family: None,
+            listeners: Vec::new(),
             handover_rx,
             removed: removed.subscribe(),
         };
-        sockets.into_iter().zip(handover_rx).map(socket).collect()
+        let mut dealt: Vec<_> = handover_rx.into_iter().map(without_sockets).collect();
+        for (at, socket) in sockets.into_iter().enumerate() {
+            dealt[at % workers].listeners.push(socket);
+        }
+        dealt
     }
 }
 
@@ -457,9 +462,7 @@ struct AcceptLoop {
 impl AcceptLoop {
     /// Accepts connections until `shutdown` completes.
     async fn run(self, mut socket: ListenerSocket, shutdown: impl Future<Output = ()>) {
-        let acceptor = TcpAcceptor::new(socket.listener)
-            .and_then(|acceptor| acceptor.with_secondary(socket.other_family));
-        let mut acceptor = match acceptor {
+        let mut acceptor = match TcpAcceptor::of_all(socket.listeners) {
             Ok(acceptor) => acceptor,
             Err(error) => return tracing::error!(%error, "worker cannot accept on a listener"),
         };

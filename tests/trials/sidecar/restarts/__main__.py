@@ -3,6 +3,7 @@ fail. Arguments select scenarios:
 
 rolling       all sidecars and applications of a mesh, three times
 only          the only instance of a service, also during a long request; the service manager keeps its sockets
+workers       restarts with fewer and more workers, while connections wait in every socket
 first_process the sidecar as process 1, with a command that leaves an orphan; needs root
 last_release  the instances of a service whose caller runs the last release"""
 
@@ -20,7 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from harness import releases
 from harness.checks import check
-from harness.hosts import free_ports
+from harness.hosts import free_addresses, free_ports
 from harness.mesh import Mesh
 from harness.needs import not_tried
 from harness.processes import end
@@ -109,6 +110,30 @@ def only(mesh: Mesh) -> None:
             member.restart()
 
 
+def workers(mesh: Mesh) -> None:
+    shop = SupervisedMember(mesh, "shop-1")
+    front = SupervisedMember(mesh, "front-1", keeps_sockets=True)
+    port = free_addresses(1)[0]
+    front.settings |= {"workers": 5, "listeners": {"http": [{"name": "shop", "address": port, "service": "shop"}]}}
+    shop.start()
+    shop.replace_application()
+    front.start()
+
+    def response(connection: http.client.HTTPConnection) -> str:
+        with contextlib.closing(connection):
+            try:
+                return str(connection.getresponse().status)
+            except OSError as error:
+                return repr(error)
+
+    for count in (2, 1, 7):
+        waiting = [http.client.HTTPConnection(address, timeout=PATIENCE_SECONDS) for address in [front.outbound, port] * 40]
+        front.settings["workers"] = count
+        front.restart(meanwhile=lambda: [one.request("POST", "/", b"order", {"host": "shop"}) for one in waiting])
+        outcomes = collections.Counter(map(response, waiting))
+        check(outcomes.keys() == {"200"}, f"with `workers: {count}`, all {len(waiting)} waiting requests succeed", outcomes)
+
+
 def last_release(mesh: Mesh) -> None:
     first, second = SupervisedMember(mesh, "shop-1"), SupervisedMember(mesh, "shop-2", wraps=True)
     front = SupervisedMember(mesh, "front-1")
@@ -140,7 +165,7 @@ def first_process(mesh: Mesh) -> None:
 
 
 def main() -> None:
-    scenarios = {scenario.__name__: scenario for scenario in (rolling, only, first_process, last_release)}
+    scenarios = {scenario.__name__: scenario for scenario in (rolling, only, workers, first_process, last_release)}
     for name in sys.argv[1:] or scenarios:
         with Trial() as trial, Mesh(trial) as mesh:
             scenarios[name](mesh)

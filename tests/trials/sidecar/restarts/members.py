@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
+from collections.abc import Callable
 from typing import Any, Self
 
 from harness.checks import check
@@ -75,13 +76,14 @@ class SupervisedMember(Member):
             check(False, f"{self.name} becomes ready")
         return self
 
-    def restart(self) -> None:
+    def restart(self, meanwhile: Callable[[], object] = lambda: None) -> None:
         code = end(self.child, seconds=PATIENCE_SECONDS)
         if code != (128 + signal.SIGTERM if self.wraps else 0):
             check(False, f"{self.name} ends in order (got {code})")
         self.notifications.setblocking(False)
         while self.receive():
             pass
+        meanwhile()
         self.start()
 
     def receive(self) -> bytes:
