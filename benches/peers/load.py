@@ -11,6 +11,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Self
 
 from processes import Failure
@@ -191,11 +192,15 @@ class StalledDownloads(IdleConnections):
         return self
 
     def fail_if_cut(self) -> None:
-        """Checks that other clients are served, and that the downloads go on."""
+        """Checks that the kernel has memory left, that other clients are served, and that the downloads go on."""
+        used = int(Path("/proc/net/sockstat").read_text(encoding="ascii").split("TCP:")[1].splitlines()[0].split()[-1])
+        limit = int(Path("/proc/sys/net/ipv4/tcp_mem").read_text(encoding="ascii").split()[1])
+        # The kernel then drops packets, and their senders wait for up to two minutes.
+        if used > limit:
+            raise Failure(f"TCP sockets hold {used} pages of memory, and net.ipv4.tcp_mem allows {limit}")
         with IdleConnections(self.address, BATCH) as others:
             others.fail_if_cut()
         for connection in self.sockets[::max(1, self.count // BATCH)]:
-            # The kernel may have dropped packets for lack of memory, and repeats them late.
             connection.settimeout(60)
             with connection.makefile("rb") as response:
                 if not (start := response.read(1 << 21)).startswith(b"HTTP/1.1 200 ") or len(start) < 1 << 21:

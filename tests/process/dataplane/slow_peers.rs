@@ -1,6 +1,6 @@
 //! Slow and silent clients and endpoints are disconnected at their timeouts, without an effect on a second client.
 
-use std::time::Duration;
+use std::{fs, time::Duration};
 
 use serde_json::{Value, json};
 
@@ -9,7 +9,7 @@ use crate::support::{
     http2::Http2,
     ok,
     sidecar::{api, with},
-    wait_until,
+    wait_until, within,
 };
 
 /// An application, a sidecar with `limits` for its listeners, and a normal client.
@@ -156,6 +156,50 @@ async fn a_download_that_its_endpoint_stalls_is_broken_off() {
     let response = get(sidecar.outbound(), "h", "/stalled").await;
     assert_eq!((response.text().as_str(), response.is_complete()), ("some", false));
     still_served(&mut other).await;
+}
+
+/// Stalls a download after a fast start. Returns how many bytes of the application then wait in the socket of the sidecar.
+async fn unread_after_a_stall() -> usize {
+    let (stall, mut has_stalled) = tokio::sync::watch::channel(false);
+    let app = App::script(move |mut connection| {
+        let stall = stall.clone();
+        async move {
+            connection.request().await;
+            connection.send("HTTP/1.1 200 OK\r\ncontent-length: 1000000000\r\n\r\n").await;
+            let chunk = vec![b'x'; 100_000];
+            loop {
+                let sent = tokio::time::timeout(Duration::from_millis(200), connection.send(&chunk)).await;
+                stall.send_replace(sent.is_err());
+            }
+        }
+    })
+    .await;
+    let sidecar = Sidecar::start(api(&[app.endpoint()])).await;
+    let mut client = Client::connect(sidecar.outbound()).await;
+    client.send("GET / HTTP/1.1\r\nhost: h\r\n\r\n").await;
+    // The kernel enlarges the buffer of a socket that is read fast.
+    for _ in 0..100 {
+        client.bytes(100_000).await;
+    }
+    within("the application cannot send", has_stalled.wait_for(|has| *has)).await.expect("it runs");
+    let (sockets, peer) = (
+        fs::read_to_string("/proc/net/tcp").expect("the list of sockets"),
+        format!("0100007F:{:04X}", app.address.port()),
+    );
+    let rows = sockets.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+    let unread =
+        rows.filter(|row| row[2] == peer).filter_map(|row| usize::from_str_radix(&row[4][9..], 16).ok());
+    unread.max().expect("a connection to the application")
+}
+
+#[tokio::test]
+#[ignore = "full level: takes seconds"]
+async fn a_stalled_download_leaves_little_in_the_kernel() {
+    // How much the kernel enlarges a buffer depends on timing.
+    for _ in 0..15 {
+        let unread = unread_after_a_stall().await;
+        assert!(unread <= 320 * 1024, "{unread} bytes");
+    }
 }
 
 #[tokio::test]

@@ -18,13 +18,13 @@ use super::{
     detect::{Sniff, sniff},
     frames::{Flood, FloodDetector, Role},
     head::HeadLimits,
+    kernel_queues::{MAX_UNSENT, limit_unsent},
     linger::Linger,
     read::poll_read_some,
     reject::Reject,
     scan::{RequestScanner, Rest, Scan},
     state::{ConnState, Phase, ReadState, UpgradeDecision},
     target::rewrite,
-    unsent::{MAX_UNSENT, limit_unsent},
 };
 use outrigger_net::{AfterEnd, Stream};
 use outrigger_rt::clock;

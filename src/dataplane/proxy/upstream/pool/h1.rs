@@ -27,7 +27,7 @@ use crate::{
         abandoned::Occupied,
         body::{RequestBody, Upload},
         error::{ProxyError, Reuse},
-        framing::{ConnState, EndpointIo, SwitchedIo},
+        framing::{ConnState, EndpointIo, SwitchedIo, limit_unread},
         http1::{Client, Settings},
         lifeline::{Lifeline, Tethered},
     },
@@ -113,6 +113,7 @@ impl Connection {
         http1: Settings,
     ) -> Self {
         let pool = &slot.0;
+        limit_unread(&stream, &pool.endpoint.borrow().address);
         let stream = Tethered::pooled(stream, pool.lifeline());
         Self {
             line: Rc::clone(stream.line()),
