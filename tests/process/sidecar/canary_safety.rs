@@ -6,6 +6,7 @@ use std::{collections::BTreeSet, fs, time::Duration};
 use serde_json::{Value, json};
 
 use crate::{
+    dataplane::tcp,
     mesh::store::KEY,
     sidecar::canary::Load,
     sidecar::state::{Pair, outrigger, parse_json},
@@ -13,8 +14,9 @@ use crate::{
         App, Client, Sidecar,
         app::ok,
         client::send,
-        eventually,
+        eventually, get,
         sidecar::{free_address, with},
+        wait_until,
     },
 };
 
@@ -49,12 +51,16 @@ async fn broken() -> App {
     App::responding(|_| "HTTP/1.1 500 Internal Server Error\r\ncontent-length: 6\r\n\r\nbroken".into()).await
 }
 
-/// A mesh that calls `shop`, whose endpoints have the versions `v1`, `v2` and so on.
-async fn shop(endpoints: &[String], settings: Value) -> Pair {
+/// Endpoints with the versions `v1`, `v2` and so on.
+fn versions(addresses: &[String]) -> Value {
     let endpoint =
         |(at, address)| json!({ "address": address, "tags": { "version": format!("v{}", at + 1) } });
-    let endpoints: Vec<Value> = endpoints.iter().enumerate().map(endpoint).collect();
-    let service = with(json!({ "endpoints": endpoints }), settings);
+    addresses.iter().enumerate().map(endpoint).collect()
+}
+
+/// A mesh that calls `shop`, whose endpoints have [`versions`].
+async fn shop(endpoints: &[String], settings: Value) -> Pair {
+    let service = with(json!({ "endpoints": versions(endpoints) }), settings);
     Pair::start(json!({ "services": { "shop": service }, "routes": [{ "name": "shop", "service": "shop" }] }))
         .await
 }
@@ -114,6 +120,73 @@ async fn each_canary_by_tags_starts_from_the_version_that_has_the_requests() {
     expect(node, 0, "canary abort shop");
     assert_eq!(bodies(node).await, "v2");
     expect(node, 0, "canary rm shop --force");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
+async fn connections_and_tunnels_reach_a_new_version_only_at_full_share_or_as_a_last_resort() {
+    let (old, new) = (App::with_body("v1").await, App::with_body("v2").await);
+    let tunnel = json!({ "match": { "hosts": ["shop"], "methods": ["CONNECT"] }, "service": "shop" });
+    let pair = Pair::start(json!({
+        "services": { "shop": { "protocol": "tcp", "endpoints": versions(&[old.endpoint(), new.endpoint()]) } },
+        "listeners": { "tcp": [{ "name": "shop", "address": "127.0.0.1:0", "service": "shop" }] },
+        "routes": [tunnel],
+    }))
+    .await;
+    let (node, listener) = (&pair.client, tcp::address(&pair.client, "shop").await);
+    let reached = async || {
+        // Open connections make the balancer use every instance that it may.
+        let (mut open, mut bodies) = (Vec::new(), [BTreeSet::new(), BTreeSet::new()]);
+        for _ in 0..30 {
+            let mut tunnel = Client::connect(node.outbound()).await;
+            tunnel.send("CONNECT shop:1 HTTP/1.1\r\nhost: shop:1\r\n\r\n").await;
+            assert_eq!(tunnel.head().await.expect("a response").start_line, "HTTP/1.1 200 OK");
+            for (mut client, bodies) in [Client::connect(listener).await, tunnel].into_iter().zip(&mut bodies)
+            {
+                bodies.insert(client.get("shop", "/").await.text());
+                open.push(client);
+            }
+        }
+        bodies.map(|bodies| Vec::from_iter(bodies).join(" "))
+    };
+    let start = format!("canary start shop --to version=v2 {HALF}");
+    for (command, version) in [(&*start, "v1"), ("canary promote shop", "v2"), ("canary abort shop", "v1")] {
+        expect(node, 0, command);
+        assert_eq!(reached().await, [version; 2], "after {command}");
+    }
+    let explained = expect(node, 0, "explain tcp://shop:1");
+    assert!(explained.contains(&old.endpoint()) && !explained.contains(&new.endpoint()), "{explained}");
+    old.stop().await;
+    assert_eq!(reached().await, ["v2"; 2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
+async fn mirrors_and_external_authorization_use_a_new_version_only_at_full_share() {
+    let (apps, own) = ([App::with_body("v1").await, App::with_body("v2").await], App::with_body("own").await);
+    let pair = Pair::start(json!({
+        "service": { "address": own.endpoint() },
+        "services": {
+            "shop": { "endpoints": versions(&apps.each_ref().map(App::endpoint)) },
+            "live": { "endpoints": [own.endpoint()] },
+        },
+        "routes": [{ "service": "live", "mirror": { "service": "shop" } }],
+        "intentions": { "ext_authz": { "service": "shop", "timeout": "10s" } },
+    }))
+    .await;
+    let (node, counts) = (&pair.client, || apps.each_ref().map(|app| app.requests().len()));
+    let start = format!("canary start shop --to version=v2 {HALF}");
+    for (command, expected) in
+        [(&*start, [40, 0]), ("canary promote shop", [40, 40]), ("canary abort shop", [80, 40])]
+    {
+        expect(node, 0, command);
+        for listener in [node.inbound(), node.outbound()].repeat(20) {
+            assert_eq!(get(listener, "h", "/").await.text(), "own");
+        }
+        wait_until("the copies arrive", || counts().iter().sum::<usize>() == expected.iter().sum::<usize>())
+            .await;
+        assert_eq!(counts(), expected, "after {command}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

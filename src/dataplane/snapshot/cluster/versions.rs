@@ -125,6 +125,28 @@ impl Versions {
 }
 
 impl Cluster {
+    /// The versions for traffic to `selection` that no canary can judge, best first: connections, mirrored requests, and calls to
+    /// an authorizer. The new version is first only at 100 %, or if no other is available. `None` if no canary applies.
+    pub fn versions_for_unjudged(&self, selection: SelectionId, now: Mono) -> Option<[Version; 4]> {
+        let versions = self.versions.as_ref().filter(|_| selection == SelectionId::ALL)?;
+        let mut order = if versions.split.percent == 100 { Version::New } else { Version::Old }.order();
+        order.sort_by_key(|version| {
+            let selection = versions.selection(*version);
+            (!self.has_available(selection, now), self.selection(selection).is_empty())
+        });
+        Some(order)
+    }
+
+    /// The part of `selection` that is the first of [`Self::versions_for_unjudged`].
+    pub fn select_unjudged(&self, selection: SelectionId, now: Mono) -> SelectionId {
+        self.versions_for_unjudged(selection, now).map_or(selection, |[best, ..]| self.select_version(best))
+    }
+
+    /// The endpoints of `version`; all of them without a canary.
+    pub fn select_version(&self, version: Version) -> SelectionId {
+        self.versions.as_ref().map_or(SelectionId::ALL, |versions| versions.selection(version))
+    }
+
     /// Divides the endpoints into versions. `seed` is that of the other selections.
     pub fn split_versions(&mut self, split: VersionSplit, requests: Arc<VersionRequests>, seed: u64) {
         let VersionTags { to, from, without } = &split.tags;

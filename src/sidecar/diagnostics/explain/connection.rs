@@ -148,13 +148,14 @@ fn to_service(local: &Local, cluster: &Cluster, answer: &mut Answer) {
     let is_used = |one: &Endpoint| {
         one.state(clock::now()) == EndpointState::Healthy || cluster.live.in_panic_at(one.priority)
     };
+    let selection = cluster.select_unjudged(SelectionId::ALL, clock::now());
     let mut candidates: Vec<_> =
-        cluster.selection(SelectionId::ALL).endpoints().filter(|one| is_used(one)).collect();
+        cluster.selection(selection).endpoints().filter(|one| is_used(one)).collect();
     if candidates.is_empty() {
-        candidates.extend(cluster.last_resorts(SelectionId::ALL, &[]).map(|index| &cluster.endpoints[index]));
+        candidates.extend(cluster.last_resorts(selection, &[]).map(|index| &cluster.endpoints[index]));
     }
     let name = &*cluster.params.name;
-    service::describe_endpoints(local, cluster, SelectionId::ALL, &candidates, answer);
+    service::describe_endpoints(local, cluster, selection, &candidates, answer);
     if service::awaits_instance(cluster, name, answer) {
         return;
     }

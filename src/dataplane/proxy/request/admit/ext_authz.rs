@@ -132,9 +132,10 @@ async fn call_service(authz: &ExtAuthz, request: &ClientRequest) -> Result<ExtAu
     let Some(_active) = cluster.try_begin_request() else { return Err(ProxyError::overflow()) };
     let chosen = {
         let rng = &mut *worker.rng.borrow_mut();
-        let admitted = cluster.admit(authz.selection, &[], None, started, rng);
+        let selection = cluster.select_unjudged(authz.selection, started);
+        let admitted = cluster.admit(selection, &[], None, started, rng);
         // Only a request can show whether the service has recovered.
-        admitted.or_else(|| cluster.admit_any(authz.selection, &[], started, rng))
+        admitted.or_else(|| cluster.admit_any(selection, &[], started, rng))
     };
     let Some((index, mut admission)) = chosen else { return Err(ProxyError::no_endpoint()) };
     let pool = worker.pools.for_endpoint(&cluster.endpoints[index], cluster);

@@ -120,7 +120,7 @@ pub(crate) fn by_weight(candidates: &[(usize, u32)], roll: u64) -> Option<usize>
     found.map(|(index, _)| *index)
 }
 
-/// The next destination of a tunnel that those in `tried` could not take. Canaries do not apply to tunnels.
+/// The next destination of a tunnel that those in `tried` could not take. A canary to another service does not apply to tunnels.
 pub(crate) fn next_for_tunnel(forward: &Forward, tried: &[usize], roll: u64) -> Option<usize> {
     let originals =
         (0..forward.destinations.len()).filter(|index| forward.destinations[*index].fallback.is_none());

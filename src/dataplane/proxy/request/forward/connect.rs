@@ -266,7 +266,7 @@ fn find_destination<'s>(
     if forward.failover {
         return Some((route, forward, canary::next_for_tunnel(forward, &[], rng.u64(..))?));
     }
-    // Canaries apply to requests only.
+    // A canary to another service applies to requests only.
     let destination =
         forward.original(pick_target(&forward.shares, rng.u32(0..forward.total_weight.max(1))))?;
     let index = forward.destinations.iter().position(|one| std::ptr::eq(one, destination))?;

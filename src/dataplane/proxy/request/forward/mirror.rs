@@ -111,7 +111,7 @@ impl MirrorRequest {
         let Some(_active) = cluster.try_begin_request() else { return MirrorOutcome::Overflow };
         let picked = {
             let rng = &mut *self.worker.rng.borrow_mut();
-            cluster.pick(mirror.selection, &[], None, started, rng)
+            cluster.pick(cluster.select_unjudged(mirror.selection, started), &[], None, started, rng)
         };
         let chosen = picked.and_then(|index| Some((index, cluster.endpoints[index].admit(started)?)));
         let Some((index, mut admission)) = chosen else { return MirrorOutcome::Failed };

@@ -40,7 +40,7 @@ use outrigger_policy::{
     usual::RequestKind,
 };
 use outrigger_rt::clock;
-use outrigger_snapshot::{Admission, Cluster, Endpoint, SelectionId, UpstreamTls};
+use outrigger_snapshot::{Admission, Cluster, Endpoint, SelectionId, UpstreamTls, Version};
 use outrigger_telemetry::{
     access_log::TcpRecord,
     metrics::{TcpMetrics, TcpResult},
@@ -534,6 +534,14 @@ pub(crate) struct ConnectFailure {
     pub(crate) reason: &'static str,
 }
 
+impl ConnectFailure {
+    /// Whether no instance was there, as opposed to one that was full or has denied the connection.
+    fn is_absence(&self) -> bool {
+        matches!(self.result, TcpResult::NoHealthyEndpoint | TcpResult::UpstreamConnect)
+            && self.reason != HTTP_ONLY
+    }
+}
+
 /// Connects to an endpoint in `selection`, and to another one if that or the application behind its sidecar does not accept.
 /// Waits for a slot, and for a first instance if the service says so; a FIN on `socket` ends that. Endpoints with the PROXY
 /// protocol get the addresses in `client`. `on_attempt` is called for each endpoint that is tried.
@@ -553,18 +561,42 @@ pub(crate) async fn connect(
     let end = clock::now().after(cluster.params.wait_for_instance);
     loop {
         if clock::now() >= end || has_instance(&search.cluster, search.selection) {
-            let connected = try_endpoints(worker, &mut search, (client, socket), on_attempt).await;
-            let is_absent = |failure: &ConnectFailure| {
-                matches!(failure.result, TcpResult::NoHealthyEndpoint | TcpResult::UpstreamConnect)
-                    && failure.reason != HTTP_ONLY
+            let connected = match search.cluster.versions_for_unjudged(search.selection, clock::now()) {
+                None => try_endpoints(worker, &mut search, (client, socket), on_attempt).await,
+                Some(order) => {
+                    Box::pin(try_versions(worker, &mut search, order, (client, socket), on_attempt)).await
+                }
             };
-            if clock::now() >= end || !connected.as_ref().is_err_and(is_absent) {
+            if clock::now() >= end || !connected.as_ref().is_err_and(ConnectFailure::is_absence) {
                 return connected;
             }
         }
         Box::pin(slots::wait(worker, cluster, (socket, Duration::ZERO), search.wait_for_instance(end)))
             .await?;
     }
+}
+
+/// Tries the versions of a service with a canary in this `order`, until one has an instance.
+async fn try_versions(
+    worker: &Rc<Worker>,
+    search: &mut Search<'_>,
+    order: [Version; 4],
+    client: (Addresses, Option<&TcpStream>),
+    on_attempt: &mut dyn FnMut(&Arc<Endpoint>),
+) -> Result<(Stream, Admission), ConnectFailure> {
+    let mut last_failure = ConnectFailure { result: TcpResult::NoHealthyEndpoint, reason: "" };
+    for version in order {
+        search.selection = search.cluster.select_version(version);
+        match try_endpoints(worker, search, client, on_attempt).await {
+            // It had no endpoint left to try.
+            Err(ConnectFailure { result: TcpResult::NoHealthyEndpoint, .. }) => {}
+            Err(failure) if failure.is_absence() => last_failure = failure,
+            ended => return ended,
+        }
+    }
+    // An instance of any version ends the wait for one.
+    search.selection = SelectionId::ALL;
+    Err(last_failure)
 }
 
 /// Tries the endpoints that the service has now.
