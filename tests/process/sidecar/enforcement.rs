@@ -142,3 +142,29 @@ async fn one_command_takes_over_what_members_knew_beyond_a_backup() {
     assert_eq!(rules(&shop).await, ["deny twice", "deny web"]);
     assert!(server.succeed(&revert).await.contains("nothing to do"));
 }
+
+#[tokio::test]
+#[ignore = "full level: takes seconds with a store, and those tests take turns"]
+async fn a_member_tells_what_it_knew_before_it_has_noticed_the_restore() {
+    let (mut server, mut shop) = mesh().await;
+    let safe = Directory::new();
+    let backup = safe.0.join("backup").display().to_string();
+    server.succeed(&["raft", "snapshot", "save", &backup]).await;
+    server.succeed(&["intentions", "deny", "web", "--to", "shop"]).await;
+    shop.stop("TERM").await;
+    server.stop("TERM").await;
+    server.succeed(&["raft", "snapshot", "restore", &backup, "--accept-data-loss"]).await;
+    server.start().await;
+    // Without this file, it takes seconds to learn the epoch.
+    fs::remove_file(shop.path("mesh/founding")).unwrap();
+    shop.launch().await;
+    let is_listed = async || server.run(&["state", "sidecars"]).await.text.contains("\nshop-1").then_some(());
+    eventually("the server hears of shop-1", is_listed).await;
+    // Exit code 1 says that it could not ask yet.
+    let answered = async || {
+        Some(server.run(&["state", "revert", "before-restore"]).await).filter(|outcome| outcome.code != 1)
+    };
+    let outcome = eventually("shop-1 answers", answered).await;
+    assert!(outcome.text.contains("changed intentions/web/shop"), "{outcome:?}");
+    assert_eq!(rules(&server).await, ["deny web"]);
+}

@@ -51,6 +51,18 @@ struct Origin {
     is_as_restored: bool,
 }
 
+impl Origin {
+    /// Whether the copy is from another epoch than `store`.
+    fn is_before(self, store: Option<u64>) -> bool {
+        self.store.zip(store).is_some_and(|(old, new)| old != new)
+    }
+
+    /// Whether the first copy of `store` sets this one aside.
+    fn is_kept_for(self, store: Option<u64>) -> bool {
+        self.is_before(store) && !self.is_as_restored
+    }
+}
+
 #[derive(Serialize, Deserialize)]
 struct CopyRecord {
     key: String,
@@ -65,18 +77,23 @@ pub(super) fn path(bundle: &Config) -> Option<PathBuf> {
     Some(mesh.or(store.data_dir.as_ref())?.join(FILE_NAME))
 }
 
-/// Path of the copy that was set aside.
-pub(super) fn path_before_restore(bundle: &Config) -> Option<PathBuf> {
-    Some(path(bundle)?.with_file_name(BEFORE_RESTORE))
-}
-
 /// Reads the copy; `None` if there is none, or if it is invalid. Blocks.
 pub(super) fn read(path: &Path) -> Option<SharedRecords> {
-    let LocalCopy { revision, records, .. } = read_file(path)?;
+    read_file(path).map(decode)
+}
+
+/// Reads the copy from before the restore that has led to `store`, whether or not it is set aside yet. Blocks.
+pub(super) fn read_before_restore(path: &Path, store: Option<u64>) -> Option<SharedRecords> {
+    // In this order, because `write` sets a copy aside before it replaces it.
+    let current = read_file(path).filter(|copy| copy.origin.is_kept_for(store));
+    current.or_else(|| read_file(&path.with_file_name(BEFORE_RESTORE))).map(decode)
+}
+
+fn decode(LocalCopy { revision, records, .. }: LocalCopy) -> SharedRecords {
     let record = |CopyRecord { key, value, revision }| {
         Some(StoredRecord { record: Record::from_key(&key, Bytes::from(value))?, revision })
     };
-    Some(SharedRecords { revision, items: records.into_iter().filter_map(record).collect() })
+    SharedRecords { revision, items: records.into_iter().filter_map(record).collect() }
 }
 
 fn read_file(path: &Path) -> Option<LocalCopy> {
@@ -146,8 +163,7 @@ fn write(
     let before = before.or_else(|| Some(read_file(path)?.origin)).unwrap_or_default();
     let summary =
         (records.items.len(), records.items.iter().map(|one| one.revision).max().unwrap_or_default());
-    let is_restored = before.store.zip(store).is_some_and(|(old, new)| old != new);
-    if is_restored && !before.is_as_restored {
+    if before.is_kept_for(store) {
         // A link, so that a crash leaves a copy to start from.
         let aside = path.with_file_name(BEFORE_RESTORE);
         let _ = fs::remove_file(&aside);
@@ -160,7 +176,7 @@ fn write(
             );
         }
     }
-    let is_as_restored = is_restored || (before.is_as_restored && summary == before.summary);
+    let is_as_restored = before.is_before(store) || (before.is_as_restored && summary == before.summary);
     let origin = Origin { store: store.or(before.store), summary, is_as_restored };
     replace_private(path, &encode(records, service, origin)?)?;
     Ok(origin)
@@ -230,8 +246,12 @@ mod tests {
             let record = Record::new(RecordKind::Route, "a".into(), "service: api".into());
             let revision = Revision(revision);
             let records = SharedRecords { revision, items: vec![StoredRecord { record, revision }] };
+            let told = || read_before_restore(&directory.join(FILE_NAME), store);
+            let early = told();
             write(&directory.join(FILE_NAME), (&records, "shop"), store, None).unwrap();
-            read(&directory.join(BEFORE_RESTORE)).map(|aside| aside.revision.0)
+            let aside = read(&directory.join(BEFORE_RESTORE));
+            assert!(early == aside && told() == aside, "the answer must not depend on when it is asked");
+            aside.map(|aside| aside.revision.0)
         };
         assert_eq!([aside_after(Some(1), 5), aside_after(None, 8), aside_after(Some(1), 9)], [None; 3]);
         assert_eq!(

@@ -39,6 +39,9 @@ type Texts = BTreeMap<String, String>;
 struct Request {
     /// Asks for the entries after this key; `None` for none of them.
     after: Option<String>,
+    /// The restored store, which the member may not know yet.
+    #[serde(default)]
+    store: Option<u64>,
 }
 
 /// A member without a copy answers `null`.
@@ -74,9 +77,10 @@ pub async fn recollect(
     calls: &MemberCalls,
     store: Option<&Store>,
 ) -> Result<Option<Recollection>, Problem> {
-    let (witnesses, mut unanswered) = survey(state, calls).await;
+    let restored = store.and_then(Store::id);
+    let (witnesses, mut unanswered) = survey(state, calls, restored).await;
     // A store in its first epoch was never restored, so there is no reason to wait for members that are away.
-    if witnesses.is_empty() && store.and_then(Store::id).is_some_and(|id| StoreId(id).epoch() == 0) {
+    if witnesses.is_empty() && restored.is_some_and(|id| StoreId(id).epoch() == 0) {
         return Ok(None);
     }
     let unseen = cut_off::unseen(&calls.view(), store).await;
@@ -96,7 +100,7 @@ pub async fn recollect(
     for witness in
         witnesses.iter().filter(|one| found.witnesses.known_by.contains(&one.node)).take(MAX_SOURCES)
     {
-        if let Some(entries) = fetch(state, calls, witness).await {
+        if let Some(entries) = fetch(state, calls, witness, restored).await {
             return Ok(Some(Recollection { entries, ..found }));
         }
     }
@@ -106,7 +110,11 @@ pub async fn recollect(
 }
 
 /// Returns the members that have a copy, and the names of those that cannot tell. A pod has only a part of the entries.
-async fn survey(state: &ProcessState, calls: &MemberCalls) -> (Vec<Witness>, Vec<String>) {
+async fn survey(
+    state: &ProcessState,
+    calls: &MemberCalls,
+    store: Option<u64>,
+) -> (Vec<Witness>, Vec<String>) {
     let view = calls.view();
     let others = view.members.iter().filter(|one| view.own != Some(one.id) && !view.is_replaced(one));
     let others = others.filter_map(|one| Some((Some(Arc::clone(one)), Arc::clone(one.facts.as_ref()?))));
@@ -116,7 +124,7 @@ async fn survey(state: &ProcessState, calls: &MemberCalls) -> (Vec<Witness>, Vec
         .chain(own)
         .filter(|(_, facts)| !state.tenants.is_pod(&facts.service))
         .map(|(member, facts)| async move {
-            let answer = ask(state, calls, member.as_deref(), Request { after: None }).await;
+            let answer = ask(state, calls, member.as_deref(), Request { after: None, store }).await;
             (member, facts, answer)
         })
         .collect();
@@ -153,14 +161,19 @@ fn choose(witnesses: &[Witness]) -> Option<Recollection> {
 }
 
 /// Returns the entries of `witness`, if they are those that it has announced.
-async fn fetch(state: &ProcessState, calls: &MemberCalls, witness: &Witness) -> Option<Texts> {
+async fn fetch(
+    state: &ProcessState,
+    calls: &MemberCalls,
+    witness: &Witness,
+    store: Option<u64>,
+) -> Option<Texts> {
     let mut entries = Texts::new();
     for _ in 0..MAX_PAGES {
         if digest_of(&entries) == witness.copy.digest {
             return Some(entries);
         }
         let after = Some(entries.keys().next_back().cloned().unwrap_or_default());
-        let page = ask(state, calls, witness.member.as_deref(), Request { after }).await.ok()??;
+        let page = ask(state, calls, witness.member.as_deref(), Request { after, store }).await.ok()??;
         entries.extend(Some(page.entries).filter(|entries| !entries.is_empty())?);
     }
     None
@@ -183,9 +196,9 @@ async fn ask(
 }
 
 async fn own_answer(state: &ProcessState, request: Request) -> Option<Answer> {
-    let path = local_copy::path_before_restore(&state.running().bundle)?;
+    let path = local_copy::path(&state.running().bundle)?;
     let read = move || {
-        let copy = local_copy::read(&path)?;
+        let copy = local_copy::read_before_restore(&path, request.store)?;
         // Canaries have moved on, and a revert leaves them alone.
         let records = copy.items.iter().filter(|stored| stored.record.kind != RecordKind::Canary);
         let text = |StoredRecord { record, .. }: &StoredRecord| {

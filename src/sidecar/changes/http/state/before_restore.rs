@@ -25,8 +25,7 @@ pub(super) struct Found {
 pub(super) async fn recollect(backend: &Arc<dyn SharedBackend>) -> Result<Recollection, Problem> {
     Arc::clone(backend).before_restore().await?.ok_or_else(|| {
         Problem::not_found(
-            "no member has a copy from before a restore; after one, wait until `outrigger state sidecars` shows the members as \
-             current",
+            "no member has a copy from before a restore; after one, wait until `outrigger state sidecars` lists the members",
         )
     })
 }
