@@ -1,7 +1,7 @@
 //! Sockets of the admin API and of the metrics. They are bound before the sidecar serves anything, and duplicated while
 //! it waits for its first certificate.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use tokio::{
     net::{TcpListener, UnixListener},
@@ -74,12 +74,12 @@ impl AdminSockets {
         })
     }
 
-    /// Serves until the sender of `shutdown` is dropped.
+    /// Serves after `delay`, until the sender of `shutdown` is dropped.
     pub(super) fn serve(
         self,
         handlers: &Arc<admin::Handlers>,
         access: &Access,
-        shutdown: &watch::Receiver<bool>,
+        (delay, shutdown): (Duration, &watch::Receiver<bool>),
         process: &mut Process,
     ) -> Result<(), RunError> {
         let tcp = |socket| TcpListener::from_std(socket).map(Listener::Tcp).map_err(bind_error);
@@ -94,7 +94,12 @@ impl AdminSockets {
         for (listener, scope) in [(admin, Scope::Full)].into_iter().chain(metrics) {
             let serving =
                 ServeParams { scope, probes: Arc::clone(&self.probes), ..params(handlers, access, process) };
-            process.tasks.spawn("admin", admin::serve(listener, serving, shutdown.clone()));
+            let mut shutdown = shutdown.clone();
+            process.tasks.spawn("admin", async move {
+                if delay.is_zero() || tokio::time::timeout(delay, shutdown.changed()).await.is_err() {
+                    admin::serve(listener, serving, shutdown).await;
+                }
+            });
         }
         Ok(())
     }

@@ -243,7 +243,7 @@ async fn start(
     let handlers =
         register_features(handlers, parts, &reload, observations, (renewal, signer), kubernetes, process);
     let (admin_open, admin_shutdown) = watch::channel(false);
-    admin_sockets.serve(&handlers, &bundle.admin.access, &admin_shutdown, process)?;
+    admin_sockets.serve(&handlers, &bundle.admin.access, (Duration::ZERO, &admin_shutdown), process)?;
     announce(&state, &plane);
     Ok(Serving { plane, reload, lifecycle, admin_open })
 }
@@ -444,13 +444,20 @@ async fn start_identity(
     sockets: &AdminSockets,
     process: &mut Process,
 ) -> Result<Started, RunError> {
+    /// For so long, clients wait for the complete admin API, instead of being told that a certificate is missing.
+    const USUAL_WAIT: Duration = Duration::from_millis(500);
     let Some(params) = &bundle.identity else { return Ok(Started::default()) };
     let reason = Arc::new(Live::new(Arc::new("waiting for a certificate".to_owned())));
     let (open, shutdown) = watch::channel(false);
     if certificates::may_wait(params) {
         let mut handlers = admin_handlers::at_start(process, log, &reason);
         diagnostics::register_waiting(&mut handlers, Arc::clone(&process.state), &reason);
-        sockets.try_clone()?.serve(&Arc::new(handlers), &bundle.admin.access, &shutdown, process)?;
+        sockets.try_clone()?.serve(
+            &Arc::new(handlers),
+            &bundle.admin.access,
+            (USUAL_WAIT, &shutdown),
+            process,
+        )?;
     }
     let started = certificates::start(params, bundle.mesh.as_ref(), &reason, process);
     let started = lifecycle::extend_start(|| reason.load().to_string(), Box::pin(started)).await;

@@ -68,9 +68,10 @@ pub(super) fn exchange(
             .map_err(|error| connect_failure(addr, error))?;
         if let Some(Authorization { file, is_named, .. }) = token {
             let recipient = tokio::time::timeout(deadline.since(clock::now()), Recipient::of(&stream)).await;
-            if let Some(objection) =
-                recipient.map_err(|_| unreachable(timeout_error()))?.objection(file, *is_named)
-            {
+            let recipient = recipient.map_err(|_| unreachable(timeout_error()))?;
+            let recipient =
+                recipient.ok_or_else(|| unreachable(io::Error::other("it has closed the connection")))?;
+            if let Some(objection) = recipient.objection(file, *is_named) {
                 return Err(AdminError::TokenWithheld(addr.to_string(), objection));
             }
         }
@@ -196,6 +197,23 @@ mod tests {
         assert_eq!(exit_code("PUT", Duration::from_secs(1)), exit::TIMED_OUT, "hangs");
         assert_eq!(exit_code("GET", Duration::from_millis(50)), exit::UNREACHABLE, "changes nothing");
         assert_eq!(exit_code("PUT", Duration::ZERO), exit::UNREACHABLE, "not connected");
+    }
+
+    #[test]
+    fn a_token_does_not_wait_for_a_server_that_has_closed_the_connection() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let addr = AdminAddress::Http(listener.local_addr().unwrap().to_string());
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            let stream = connect(&addr, Duration::from_secs(30)).await.unwrap();
+            drop(listener.accept().unwrap());
+            // Without sock_diag, nobody waits.
+            let expected = (!outrigger_net::SockDiag::is_available()).then_some(Recipient::Unknown);
+            assert_eq!(
+                tokio::time::timeout(Duration::from_secs(30), Recipient::of(&stream)).await,
+                Ok(expected)
+            );
+        });
     }
 
     #[test]

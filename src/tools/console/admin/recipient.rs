@@ -16,28 +16,32 @@ pub(super) enum Recipient {
 }
 
 impl Recipient {
-    /// Waits until a process has accepted the connection, without a time limit.
-    pub(super) async fn of(stream: &Stream) -> Self {
+    /// Waits until a process has accepted the connection, without a time limit. `None` if it has closed it again.
+    pub(super) async fn of(stream: &Stream) -> Option<Self> {
         let stream = match stream {
             Stream::Unix(stream) => {
-                return stream.peer_cred().map_or(Self::Unknown, |peer| Self::User(peer.uid()));
+                return Some(stream.peer_cred().map_or(Self::Unknown, |peer| Self::User(peer.uid())));
             }
             Stream::Tcp(stream) => stream,
-            Stream::Batched(_) | Stream::Tls(_) => return Self::Unknown,
+            Stream::Batched(_) | Stream::Tls(_) => return Some(Self::Unknown),
         };
         let (Ok(server), Ok(own), Ok(kernel)) = (stream.peer_addr(), stream.local_addr(), SockDiag::new())
         else {
-            return Self::Unknown;
+            return Some(Self::Unknown);
         };
         let (server, own) = (canonical(server), canonical(own));
         loop {
             if let Some(owner) = kernel.connection_owner(server, own) {
-                return Self::User(owner.uid);
+                return Some(Self::User(owner.uid));
+            }
+            // A closed socket has no owner, like one that was not accepted yet.
+            if outrigger_net::has_peer_closed(stream) {
+                return None;
             }
             // The kernel would answer for any address with a listener on the same port of all addresses.
             let is_here = server.ip().is_loopback() || outrigger_net::is_local_ip(server.ip());
             if !is_here || kernel.has_socket(server, own) != Some(true) {
-                return Self::Unknown;
+                return Some(Self::Unknown);
             }
             tokio::time::sleep(ACCEPT_INTERVAL).await;
         }
