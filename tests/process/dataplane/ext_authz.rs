@@ -4,6 +4,7 @@ use bytes::Bytes;
 use http::Request;
 use serde_json::{Value, json};
 
+use super::tcp::unused_endpoint;
 use crate::support::{
     App, Response, Sidecar,
     app::{Request as Seen, responder},
@@ -152,6 +153,32 @@ async fn without_an_answer_requests_are_refused() {
     broken.stop().await;
     assert_eq!(post(&sidecar, "").await.status, 403);
     assert!(app.requests().is_empty());
+}
+
+#[tokio::test]
+async fn a_check_goes_to_another_instance_only_if_no_application_has_got_it() {
+    let (app, good) = (App::with_body("hello").await, App::with_body("").await);
+    let (dead, refusing) = (unused_endpoint(), unused_endpoint());
+    let without_application =
+        Sidecar::start(json!({ "service": { "name": "api", "address": refusing } })).await;
+    let authz = json!({ "ext_authz": { "service": "api", "timeout": "10s" } });
+    let asking = async |endpoints: &[String]| {
+        let own = json!({ "service": { "name": "web", "address": app.endpoint() }, "intentions": authz });
+        let in_turn = json!({ "services": { "api": { "load_balancer": { "policy": "round_robin" } } } });
+        Sidecar::start(with(with(api(endpoints), in_turn), own)).await
+    };
+    let sidecar = asking(&[dead, without_application.inbound().to_string(), good.endpoint()]).await;
+    for _ in 0..9 {
+        assert_eq!(post(&sidecar, "").await.text(), "hello");
+    }
+    assert_eq!(good.requests().len(), 9);
+
+    let failing = App::responding(|_: &Seen| raw_response("503 Busy", "", "")).await;
+    let (sidecar, mut denied) = (asking(&[failing.endpoint(), good.endpoint()]).await, 0);
+    for _ in 0..8 {
+        denied += usize::from(post(&sidecar, "").await.status == 403);
+    }
+    assert!(denied > 0 && denied == failing.requests().len(), "{denied}");
 }
 
 #[tokio::test]

@@ -156,6 +156,7 @@ async fn connections_and_tunnels_reach_a_new_version_only_at_full_share_or_as_a_
     }
     let explained = expect(node, 0, "explain tcp://shop:1");
     assert!(explained.contains(&old.endpoint()) && !explained.contains(&new.endpoint()), "{explained}");
+    assert!(explained.contains("connections go to the old version"), "{explained}");
     old.stop().await;
     assert_eq!(reached().await, ["v2"; 2]);
 }
@@ -186,6 +187,11 @@ async fn mirrors_and_external_authorization_use_a_new_version_only_at_full_share
         wait_until("the copies arrive", || counts().iter().sum::<usize>() == expected.iter().sum::<usize>())
             .await;
         assert_eq!(counts(), expected, "after {command}");
+    }
+    let [old, _new] = apps;
+    old.stop().await;
+    for _ in 0..20 {
+        assert_eq!(get(node.inbound(), "h", "/").await.text(), "own");
     }
 }
 

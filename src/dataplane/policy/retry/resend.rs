@@ -21,7 +21,7 @@ pub enum Cause {
     LostEndpoint,
     /// The first attempt is slow, and the route hedges.
     Slow,
-    /// All attempts at one version of a canary have failed, the last one like this.
+    /// All attempts at one version of a canary, or at one instance of an authorizer, have failed, the last one like this.
     VersionFailed(Failure),
 }
 

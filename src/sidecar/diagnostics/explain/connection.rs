@@ -17,10 +17,10 @@ use crate::{
 use outrigger_policy::authz::{Action, EnforcementMode, Port, Reason};
 use outrigger_rt::clock;
 use outrigger_snapshot::{
-    Cluster, Endpoint, Protocol, SelectionId,
+    Cluster, Endpoint, Protocol, SelectionId, Version,
     listeners::{MtlsMode, TcpListenerParams},
 };
-use outrigger_types::EndpointState;
+use outrigger_types::{EndpointState, RecordKind};
 
 /// What the caller's sidecar does with a connection to `host`.
 pub(crate) fn outbound(local: &Local, host: &str, port: Option<u16>) -> Answer {
@@ -155,6 +155,14 @@ fn to_service(local: &Local, cluster: &Cluster, answer: &mut Answer) {
         candidates.extend(cluster.last_resorts(selection, &[]).map(|index| &cluster.endpoints[index]));
     }
     let name = &*cluster.params.name;
+    if let Some(versions) = &cluster.versions {
+        let text = match selection {
+            one if one == versions.selection(Version::New) => "connections go to the new version",
+            one if one == versions.selection(Version::Old) => "connections go to the old version",
+            _ => "connections go to other versions, because the old one is not available",
+        };
+        answer.step("canary", text).at(local.entry(RecordKind::Canary, name));
+    }
     service::describe_endpoints(local, cluster, selection, &candidates, answer);
     if service::awaits_instance(cluster, name, answer) {
         return;

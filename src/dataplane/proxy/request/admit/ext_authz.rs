@@ -15,6 +15,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, response};
 use http_body::Body;
 
 use crate::{
+    context::Worker,
     message::{
         deadline::{Deadline, SpareTimers, Timeouts},
         error::ProxyError,
@@ -36,9 +37,9 @@ use crate::{
     },
 };
 use outrigger_policy::classify::Outcome;
-use outrigger_policy::retry::{Cause, Resendable, RetryParams};
+use outrigger_policy::retry::{Cause, Failure, Resendable, RetryParams};
 use outrigger_rt::clock;
-use outrigger_snapshot::{ExtAuthz, MeshSnapshot, Route, listeners::message::HeaderCase};
+use outrigger_snapshot::{Admission, ExtAuthz, MeshSnapshot, Route, listeners::message::HeaderCase};
 use outrigger_telemetry::metrics::{AuthzReason, ExtAuthzResult};
 use outrigger_types::{Direction, Flag};
 
@@ -130,33 +131,66 @@ async fn call_service(authz: &ExtAuthz, request: &ClientRequest) -> Result<ExtAu
     }
     let started = clock::now();
     let Some(_active) = cluster.try_begin_request() else { return Err(ProxyError::overflow()) };
-    let chosen = {
-        let rng = &mut *worker.rng.borrow_mut();
-        let selection = cluster.select_unjudged(authz.selection, started);
-        let admitted = cluster.admit(selection, &[], None, started, rng);
-        // Only a request can show whether the service has recovered.
-        admitted.or_else(|| cluster.admit_any(selection, &[], started, rng))
-    };
-    let Some((index, mut admission)) = chosen else { return Err(ProxyError::no_endpoint()) };
-    let pool = worker.pools.for_endpoint(&cluster.endpoints[index], cluster);
     let timeout = authz.params.timeout;
     let timeouts = Timeouts { request: Some(timeout), caller: None, idle: timeout, upload: None };
     let mut deadline =
         Deadline::new(timeouts, started, None, Rc::clone(&worker.clock), SpareTimers::default());
     let mut outgoing = build_request(authz, request)?;
-    admission.send(attempt_outcome::timed_kind(&outgoing));
-    let mut result = attempt::run(&pool, cluster, &mut outgoing, &mut deadline, started).await;
+    let (mut tried, mut last_error) = (Vec::new(), ProxyError::no_endpoint());
+    while tried.len() <= RetryParams::MAX_UNSENT {
+        let Some((index, admission)) = choose(authz, &tried, &mut worker.rng.borrow_mut()) else { break };
+        match call_endpoint(authz, worker, admission, &mut outgoing, &mut deadline).await {
+            Err(error)
+                if !error.is_timeout() && may_resend(Cause::VersionFailed(error.failure), &outgoing) =>
+            {
+                last_error = error;
+            }
+            result => return result,
+        }
+        tried.push(index);
+    }
+    Err(last_error)
+}
+
+/// Chooses an endpoint outside of `tried`.
+fn choose(authz: &ExtAuthz, tried: &[usize], rng: &mut fastrand::Rng) -> Option<(usize, Admission)> {
+    let (cluster, now) = (&authz.cluster, clock::now());
+    let versions = cluster.versions_for_unjudged(authz.selection, now);
+    let selections = versions.map(|order| order.map(|version| cluster.select_version(version)));
+    let selections = selections.as_ref().map_or(std::slice::from_ref(&authz.selection), |all| all);
+    let admitted = selections.iter().find_map(|one| cluster.admit(*one, tried, None, now, rng));
+    // Only a request can show whether the service has recovered.
+    admitted.or_else(|| selections.iter().find_map(|one| cluster.admit_any(*one, tried, now, rng)))
+}
+
+/// Without settings for retries, that is only a call that no application has processed.
+fn may_resend(cause: Cause, outgoing: &UpstreamRequest) -> bool {
     let request =
         Resendable { method: &outgoing.head.method, has_key: false, runs_once: false, is_whole: true };
+    RetryParams::none().may_resend(cause, request).is_ok()
+}
+
+async fn call_endpoint(
+    authz: &ExtAuthz,
+    worker: &Worker,
+    mut admission: Admission,
+    outgoing: &mut UpstreamRequest,
+    deadline: &mut Deadline,
+) -> Result<ExtAuthzDecision, ProxyError> {
+    let cluster = &authz.cluster;
+    let pool = worker.pools.for_endpoint(admission.endpoint(), cluster);
+    admission.send(attempt_outcome::timed_kind(outgoing));
+    let mut result = attempt::run(&pool, cluster, outgoing, deadline, clock::now()).await;
     if let Err(ProxyError { was_stale: true, failure, .. }) = result
-        && RetryParams::none().may_resend(Cause::StaleConnection(failure), request).is_ok()
+        && may_resend(Cause::StaleConnection(failure), outgoing)
     {
-        result = attempt::run(&pool, cluster, &mut outgoing, &mut deadline, clock::now()).await;
+        result = attempt::run(&pool, cluster, outgoing, deadline, clock::now()).await;
     }
     match result {
-        Ok(upstream) => {
+        Ok(mut upstream) => {
+            attempt_outcome::screen_flag(&mut upstream, Direction::Outbound, false);
             attempt_outcome::record_head(&mut admission, &upstream);
-            let decision = read_decision(authz, *upstream, &mut deadline).await;
+            let decision = read_decision(authz, *upstream, deadline).await;
             if decision.is_ok() {
                 admission.on_end(Outcome::Success, clock::now());
             } else {
@@ -199,7 +233,7 @@ fn build_request(authz: &ExtAuthz, original: &ClientRequest) -> Result<UpstreamR
     fields.insert(FORWARDED_URI, text(target)?);
     let (head, ()) = request.into_parts();
     let http1 = Settings { header_case: HeaderCase::default(), ..(&*record.downstream.limits).into() };
-    // The request is sent only once, so it must not use a connection that the endpoint may be closing.
+    // A call that may have arrived is not repeated, so it must not use a connection that the endpoint may be closing.
     let connection = ConnectionOptions {
         max_idle: ConnectionOptions::SAFE_IDLE,
         ..ConnectionOptions::any(&authz.cluster, http1)
@@ -217,6 +251,8 @@ async fn read_decision(
     upstream: UpstreamResponse,
     deadline: &mut Deadline,
 ) -> Result<ExtAuthzDecision, ProxyError> {
+    // The endpoint's sidecar tells whether its application got the call.
+    let failure = attempt_outcome::classify(&upstream, false).unwrap_or(Failure::Final);
     let UpstreamResponse { response, lease, .. } = upstream;
     let (mut head, mut incoming) = response.into_parts();
     headers::clean_response(&mut head, false);
@@ -242,7 +278,11 @@ async fn read_decision(
             head.headers.clear();
             Ok(ExtAuthzDecision::Deny(head, Bytes::new()))
         }
-        status if status.is_server_error() || status.is_informational() => Err(ProxyError::no_endpoint()),
+        status if status.is_server_error() || status.is_informational() => {
+            let mut error = ProxyError::no_endpoint();
+            error.failure = failure;
+            Err(error)
+        }
         _ => Ok(ExtAuthzDecision::Deny(head, body)),
     }
 }
