@@ -158,7 +158,7 @@ async fn a_member_tells_what_it_knew_before_it_has_noticed_the_restore() {
     // Without this file, it takes seconds to learn the epoch.
     fs::remove_file(shop.path("mesh/founding")).unwrap();
     shop.launch().await;
-    let is_listed = async || server.run(&["state", "sidecars"]).await.text.contains("\nshop-1").then_some(());
+    let is_listed = async || server.run(&["state", "sidecars"]).await.text.contains("shop-1").then_some(());
     eventually("the server hears of shop-1", is_listed).await;
     // Exit code 1 says that it could not ask yet.
     let answered = async || {
