@@ -119,6 +119,10 @@ def workers(mesh: Mesh) -> None:
     shop.replace_application()
     front.start()
 
+    def send_all() -> None:
+        for connection in waiting:
+            connection.request("POST", "/", b"order", {"host": "shop"})
+
     def response(connection: http.client.HTTPConnection) -> str:
         with contextlib.closing(connection):
             try:
@@ -129,7 +133,7 @@ def workers(mesh: Mesh) -> None:
     for count in (2, 1, 7):
         waiting = [http.client.HTTPConnection(address, timeout=PATIENCE_SECONDS) for address in [front.outbound, port] * 40]
         front.settings["workers"] = count
-        front.restart(meanwhile=lambda: [one.request("POST", "/", b"order", {"host": "shop"}) for one in waiting])
+        front.restart(meanwhile=send_all)
         outcomes = collections.Counter(map(response, waiting))
         check(outcomes.keys() == {"200"}, f"with `workers: {count}`, all {len(waiting)} waiting requests succeed", outcomes)
 
