@@ -8,6 +8,7 @@ use super::tcp::unused_endpoint;
 use crate::support::{
     App, Response, Sidecar,
     app::{Request as Seen, responder},
+    get,
     http2::Http2,
     send,
     sidecar::{api, with},
@@ -156,7 +157,7 @@ async fn without_an_answer_requests_are_refused() {
 }
 
 #[tokio::test]
-async fn a_check_goes_to_another_instance_only_if_no_application_has_got_it() {
+async fn a_check_goes_to_another_instance_only_if_that_is_harmless() {
     let (app, good) = (App::with_body("hello").await, App::with_body("").await);
     let (dead, refusing) = (unused_endpoint(), unused_endpoint());
     let without_application =
@@ -179,6 +180,20 @@ async fn a_check_goes_to_another_instance_only_if_no_application_has_got_it() {
         denied += usize::from(post(&sidecar, "").await.status == 403);
     }
     assert!(denied > 0 && denied == failing.requests().len(), "{denied}");
+
+    let crashing = App::script(|mut connection| async move {
+        connection.request().await;
+        connection.reset();
+    })
+    .await;
+    let endpoints = [crashing.endpoint(), good.endpoint()];
+    let (for_gets, for_posts) = (asking(&endpoints).await, asking(&endpoints).await);
+    for _ in 0..4 {
+        assert_eq!(get(for_gets.inbound(), "h", "/").await.text(), "hello");
+    }
+    assert!(!crashing.requests().is_empty());
+    let statuses = [post(&for_posts, "").await.status, post(&for_posts, "").await.status];
+    assert!(statuses.contains(&403), "a POST must not be repeated: {statuses:?}");
 }
 
 #[tokio::test]

@@ -207,6 +207,7 @@ mod tests {
         runtime.block_on(async {
             let stream = connect(&addr, Duration::from_secs(30)).await.unwrap();
             drop(listener.accept().unwrap());
+            stream.tcp().unwrap().readable().await.unwrap();
             // Without sock_diag, nobody waits.
             let expected = (!outrigger_net::SockDiag::is_available()).then_some(Recipient::Unknown);
             assert_eq!(

@@ -140,11 +140,7 @@ async fn call_service(authz: &ExtAuthz, request: &ClientRequest) -> Result<ExtAu
     while tried.len() <= RetryParams::MAX_UNSENT {
         let Some((index, admission)) = choose(authz, &tried, &mut worker.rng.borrow_mut()) else { break };
         match call_endpoint(authz, worker, admission, &mut outgoing, &mut deadline).await {
-            Err(error)
-                if !error.is_timeout() && may_resend(Cause::VersionFailed(error.failure), &outgoing) =>
-            {
-                last_error = error;
-            }
+            Err(error) if may_go_elsewhere(authz, &error, &outgoing) => last_error = error,
             result => return result,
         }
         tried.push(index);
@@ -163,11 +159,19 @@ fn choose(authz: &ExtAuthz, tried: &[usize], rng: &mut fastrand::Rng) -> Option<
     admitted.or_else(|| selections.iter().find_map(|one| cluster.admit_any(*one, tried, now, rng)))
 }
 
-/// Without settings for retries, that is only a call that no application has processed.
-fn may_resend(cause: Cause, outgoing: &UpstreamRequest) -> bool {
+/// Whether no application has processed the call, or its instance is lost and the method allows a repeat.
+fn may_go_elsewhere(authz: &ExtAuthz, error: &ProxyError, outgoing: &UpstreamRequest) -> bool {
+    let cause = match error.failure {
+        Failure::NoResponseByte => Cause::LostEndpoint,
+        failure => Cause::VersionFailed(failure),
+    };
+    !error.is_timeout() && may_resend(authz, cause, outgoing)
+}
+
+fn may_resend(authz: &ExtAuthz, cause: Cause, outgoing: &UpstreamRequest) -> bool {
     let request =
         Resendable { method: &outgoing.head.method, has_key: false, runs_once: false, is_whole: true };
-    RetryParams::none().may_resend(cause, request).is_ok()
+    authz.cluster.params.calls.retry.may_resend(cause, request).is_ok()
 }
 
 async fn call_endpoint(
@@ -182,7 +186,7 @@ async fn call_endpoint(
     admission.send(attempt_outcome::timed_kind(outgoing));
     let mut result = attempt::run(&pool, cluster, outgoing, deadline, clock::now()).await;
     if let Err(ProxyError { was_stale: true, failure, .. }) = result
-        && may_resend(Cause::StaleConnection(failure), outgoing)
+        && may_resend(authz, Cause::StaleConnection(failure), outgoing)
     {
         result = attempt::run(&pool, cluster, outgoing, deadline, clock::now()).await;
     }
@@ -233,7 +237,7 @@ fn build_request(authz: &ExtAuthz, original: &ClientRequest) -> Result<UpstreamR
     fields.insert(FORWARDED_URI, text(target)?);
     let (head, ()) = request.into_parts();
     let http1 = Settings { header_case: HeaderCase::default(), ..(&*record.downstream.limits).into() };
-    // A call that may have arrived is not repeated, so it must not use a connection that the endpoint may be closing.
+    // A POST that may have arrived is not repeated, so it must not use a connection that the endpoint may be closing.
     let connection = ConnectionOptions {
         max_idle: ConnectionOptions::SAFE_IDLE,
         ..ConnectionOptions::any(&authz.cluster, http1)
