@@ -812,9 +812,9 @@ admin: # The admin API, and the port for metrics and probes
   # key of the operator `initial`; `outrigger operators` adds others. Default: none.     restart
   # operator_token: "ed25519:…"
   # With `true`, only root and the user that runs the sidecar can make changes without a token. In the store, other users of this
-  # machine without a token can use only the keys that begin with `SERVICE/`, the name of this sidecar's service. The option
-  # `--restrict-admin` of `init` and `join` sets this key. A written `false` ends the note `admin-unrestricted`.     restart
-  restricted: false
+  # machine without a token can use only the keys that begin with `SERVICE/`, the name of this sidecar's service. With `false`,
+  # every user of this machine has the rights of the sidecar's user.     restart
+  restricted: true
   # # The names that a request may have in its Host header, in addition to localhost and `address`. Default: none.     restart
   # hosts: [admin.internal]
   metrics_address: "0.0.0.0:15020" # A second address that serves only /metrics, /livez and /readyz, without a token.     restart

@@ -7,7 +7,7 @@ mkdir bookshop
 cd bookshop
 trap 'jobs -p | xargs -r kill; wait' EXIT
 
-outrigger init --restrict-admin --dir edge --node edge --service edge --address 127.0.0.1 >/dev/null
+outrigger init --dir edge --node edge --service edge --address 127.0.0.1 >/dev/null
 OUTRIGGER_SETTINGS='listeners: { http: [{ name: public, address: "127.0.0.1:9000" }] }' outrigger run --dir edge &>edge.log &
 until curl --fail --silent --output /dev/null http://127.0.0.1:15020/readyz; do
     kill -0 $! || { cat edge.log && exit 1; }
@@ -18,7 +18,7 @@ done
 start() {
     local port=$((9000 + $4)) offset=$(($4 * 100))
     OUTRIGGER_DIR=$PWD/edge outrigger invite "$1" --out "$2.token" &>"$2.invite.log"
-    outrigger join 127.0.0.1:15012 --token-file "$2.token" --restrict-admin --dir "$2" --node "$2" --port-offset "$offset" \
+    outrigger join 127.0.0.1:15012 --token-file "$2.token" --dir "$2" --node "$2" --port-offset "$offset" \
         --app "127.0.0.1:$port" "${@:5}" >/dev/null
     http_proxy=127.0.0.1:$((15001 + offset)) no_proxy='' python3 "$app" "$3" "$port" &>"$2.app.log" &
     outrigger run --dir "$2" &>"$2.log" &

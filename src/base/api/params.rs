@@ -13,8 +13,6 @@ pub struct AdminParams {
     pub access: Access,
     /// Address for `/metrics`, `/livez` and `/readyz` only; may be any address. `None` disables this listener.
     pub metrics_address: Option<SocketAddr>,
-    /// Whether the file says `restricted: false` itself, so that the status need not point it out.
-    pub is_open_on_purpose: bool,
 }
 
 /// Access control of the admin API.

@@ -6,7 +6,6 @@ use rustc_hash::FxHashSet;
 use serde_json::Value;
 
 use super::{Config, effective::document, sections::services};
-use outrigger_api::params::AdminParams;
 use outrigger_directory::DirectoryParams;
 use outrigger_membership::{self as membership};
 use outrigger_policy::route::RouteParams;
@@ -116,8 +115,7 @@ impl Config {
         self.listeners.transparent = running.listeners.transparent;
         self.listeners.preserve_source = running.listeners.preserve_source;
         self.directory.passthrough.clone_from(&running.directory.passthrough);
-        self.admin =
-            AdminParams { is_open_on_purpose: self.admin.is_open_on_purpose, ..running.admin.clone() };
+        self.admin.clone_from(&running.admin);
         self.directory.trust_domain.clone_from(&running.directory.trust_domain);
         self.directory.local.name.clone_from(&running.directory.local.name);
         self.telemetry.access_log.sink.clone_from(&running.telemetry.access_log.sink);

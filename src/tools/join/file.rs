@@ -230,9 +230,10 @@ impl ConfigFile<'_> {
             ),
             format!("  metrics_address: {} # /metrics, /livez, /readyz", self.public(15020)),
         ];
-        if self.machine.restrict_admin {
-            lines.push("  restricted: true # changes need root, the sidecar's user or a token".to_owned());
-        }
+        lines.push(format!(
+            "  restricted: {} # whether changes need root, the sidecar's user or a token",
+            self.machine.restrict_admin
+        ));
         let key = self.settings.operator_key.as_ref();
         lines.extend(key.map(|key| format!("  operator_token: {} # its public half", quote(key))));
         lines

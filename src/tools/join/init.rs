@@ -24,8 +24,8 @@ use outrigger_types::{OperatorKey, TrustDomain};
                         once for a mesh: all other machines use `outrigger join`. It overwrites nothing.\n\n\
                         Exit codes: 0 success, 1 failed, 2 usage error, 3 invalid options, 7 files exist already.\n\n\
                         Examples:\n  \
-                        outrigger init --restrict-admin --service shop --app 127.0.0.1:8080\n  \
-                        outrigger init --restrict-admin --recovery-key recovery.key --address mesh-1.internal"
+                        outrigger init --service shop --app 127.0.0.1:8080\n  \
+                        outrigger init --recovery-key recovery.key --address mesh-1.internal"
 )]
 pub struct InitArgs {
     /// Name of the application's service; required with --app. Default: mesh-server

@@ -165,9 +165,7 @@ fn create(
     history::record(authority, Action::Added, &format!("invitations/{id}"), &terms);
     note(format!("invitation {id}: {terms}"));
     note(format!("run this on the other machine{app}:"));
-    // In the pod of a server, nobody else can reach the admin API.
-    let is_restricted = config.admin.access.is_restricted || config.kubernetes.is_some();
-    Ok(format!("outrigger join {servers} {token}{}\n", if is_restricted { " --restrict-admin" } else { "" }))
+    Ok(format!("outrigger join {servers} {token}\n"))
 }
 
 /// This server first, since it knows the token first; then the others, so that the line outlasts this machine.

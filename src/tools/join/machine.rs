@@ -41,10 +41,12 @@ pub(super) struct Machine {
     /// A tag of this instance of the service, such as zone=a or version=v2; can be repeated
     #[arg(long = "tag", value_name = "NAME=VALUE", value_parser = tag)]
     pub(super) tags: Vec<(String, String)>,
-    /// Only root, the sidecar's user and holders of a token can make changes through the admin API. In the store, the
-    /// application can use only the keys that begin with SERVICE/
-    #[arg(long, env = "OUTRIGGER_RESTRICT_ADMIN", value_parser = clap::builder::BoolishValueParser::new())]
-    // Scripts add it to the line of `invite`, which may have it already.
+    /// With `false`, every user of this machine can make changes through the admin API, and not only root, the sidecar's
+    /// user and holders of a token
+    #[arg(long, value_name = "BOOL", env = "OUTRIGGER_RESTRICT_ADMIN", value_parser = clap::builder::BoolishValueParser::new())]
+    #[arg(action = clap::ArgAction::Set, default_value = "true", hide_possible_values = true)]
+    // Without `=`, the next word is the address for `join`.
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(overrides_with = "restrict_admin")]
     pub(super) restrict_admin: bool,
     /// Redirect inbound TCP connections and those to the mesh through the sidecar, and answer DNS queries for

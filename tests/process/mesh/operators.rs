@@ -131,9 +131,9 @@ async fn an_ended_operator_is_refused_by_absent_members_and_after_a_restore() {
 
 #[tokio::test]
 async fn a_named_operator_does_on_a_member_what_the_first_token_does() {
-    let server = Machine::init("s1", &["--restrict-admin"]).await;
-    let web = server.admit(&["web"], "web-1", &["--restrict-admin"]).await;
-    let shop = server.admit(&["shop"], "shop-1", &["--restrict-admin"]).await;
+    let server = Machine::init("s1", &[]).await;
+    let web = server.admit(&["web"], "web-1", &[]).await;
+    let shop = server.admit(&["shop"], "shop-1", &[]).await;
     for machine in [&server, &web] {
         machine.until_members(&["s1", "shop-1", "web-1"]).await;
     }

@@ -1,13 +1,13 @@
-//! Other users of a machine: what `--restrict-admin` leaves them, and that they get no token by posing as a sidecar.
+//! Other users of a machine: what they may do by default, and that they get no token by posing as a sidecar.
 
 use std::fs::File;
 
 use outrigger_testkit::{Need, has};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
 use crate::support::{
-    eventually, get,
+    Sidecar, eventually, get,
     machine::{Machine, NOBODY, request},
 };
 
@@ -26,16 +26,12 @@ while True:
 "#;
 
 #[tokio::test]
-async fn with_a_restricted_admin_api_another_user_has_only_the_keys_of_the_service() {
+async fn another_user_has_only_the_keys_of_the_service() {
     if !has(Need::Root) {
         return;
     }
-    let server = Machine::init("s1", &[]).await;
-    let mut shop = server.admit(&["shop"], "shop-1", &["--restrict-admin"]).await;
-    assert!(
-        server.condition("admin-unrestricted").await.is_some()
-            && shop.condition("admin-unrestricted").await.is_none()
-    );
+    let server = Machine::init("s1", &["--restrict-admin=false"]).await;
+    let mut shop = server.admit(&["shop"], "shop-1", &[]).await;
     assert_eq!(
         server.admin_as_nobody("PUT", "/v1/kv", r#"{"key": "pay/secret", "value": "1"}"#).await.status,
         200
@@ -146,8 +142,7 @@ async fn another_user_reads_no_secret_of_a_rule_a_route_or_a_broken_file() {
     if !has(Need::Root) {
         return;
     }
-    let server =
-        Machine::init("s1", &["--restrict-admin", "--service", "shop", "--app", "127.0.0.1:9"]).await;
+    let server = Machine::init("s1", &["--service", "shop", "--app", "127.0.0.1:9"]).await;
     let rule = |to: &str| {
         format!(
             "{{ source: web, destination: {to}, action: allow, permissions: [{{ headers: [{{ name: x-team, exact: hunter2 }}] }}] }}"
@@ -198,14 +193,34 @@ async fn another_user_reads_no_secret_of_a_rule_a_route_or_a_broken_file() {
 }
 
 #[tokio::test]
-async fn a_restricted_server_invites_restricted_members_and_an_open_one_can_be_acknowledged() {
-    let server = Machine::init("s1", &["--restrict-admin"]).await;
-    assert!(server.succeed(&["invite", "shop"]).await.contains(" --restrict-admin"));
-    let twice = server.let_join(&["shop"], "shop-1", &["--restrict-admin", "--restrict-admin"]).await;
-    assert!(twice.read("outrigger.yaml").contains("restricted: true"));
-    let open = server.admit(&["web"], "web-1", &[]).await;
-    assert!(open.condition("admin-unrestricted").await.is_some());
-    open.edit(|text| text.replace("admin:\n", "admin:\n  restricted: false\n"));
-    eventually("the note ends", async || open.condition("admin-unrestricted").await.is_none().then_some(()))
-        .await;
+async fn a_machine_is_restricted_unless_its_own_command_opts_out() {
+    let server = Machine::init("s1", &["--restrict-admin=false"]).await;
+    assert!(!server.succeed(&["invite", "shop"]).await.contains("--restrict-admin"));
+
+    for (node, options, expected) in [
+        ("bare", &[][..], "restricted: true"),
+        ("twice", &["--restrict-admin", "--restrict-admin"], "restricted: true"),
+        ("open", &["--restrict-admin", "--restrict-admin=false"], "restricted: false"),
+    ] {
+        let machine = server.let_join(&["shop"], node, options).await;
+        assert!(machine.read("outrigger.yaml").contains(expected), "{options:?}");
+    }
+}
+
+#[tokio::test]
+async fn another_user_changes_a_sidecar_without_a_mesh_only_if_its_file_says_so() {
+    if !has(Need::Root) {
+        return;
+    }
+    for (settings, expected) in [(json!({}), 403), (json!({ "admin": { "restricted": false } }), 200)] {
+        let sidecar = Sidecar::start(settings).await;
+        let status =
+            async |user, line: &str, body: &str| request(sidecar.admin(), user, line, "", body).await.status;
+
+        assert_eq!(status(Some(NOBODY), "GET /v1/status", "").await, 200);
+        assert_eq!(status(Some(NOBODY), "POST /v1/reload", "").await, expected);
+        assert_eq!(status(Some(NOBODY), "PUT /v1/log", r#"{"level": "info"}"#).await, expected);
+        assert_eq!(status(Some(NOBODY), "POST /v1/drain", "").await, expected);
+        assert_eq!(status(None, "POST /v1/reload", "").await, 200);
+    }
 }

@@ -30,7 +30,7 @@ keys! {
         "metrics_address" => metrics_address: OPTIONAL_ADDRESS; aliases ["prometheus_address"],
         "public_targets" in all.access.has_public_targets: FLAG,
     }
-    rest { access: _, is_open_on_purpose: _ }
+    rest { access: _ }
     later ["dashboard"];
 }
 
@@ -39,13 +39,11 @@ const TOKEN: Plain<Secret> = Plain { read: token, show: |token| token.expose().i
 pub(crate) fn read(root: &Fields<'_>, bound: &mut Vec<BindAddress>, report: &mut Report) -> AdminParams {
     let mut params = AdminParams {
         address: EndpointAddress::Tcp(defaults::ADMIN),
-        access: Access::default(),
+        access: Access { is_restricted: true, ..Access::default() },
         metrics_address: Some(defaults::METRICS),
-        is_open_on_purpose: false,
     };
     let fields = root.section("admin", ADMIN.section, root.span, report);
     ADMIN.fill(&mut params, &fields, report);
-    params.is_open_on_purpose = fields.get("restricted").is_some() && !params.access.is_restricted;
     let span = fields.span_of("address");
     check_exposure(&params.address, span, fields.get("token"), report);
     if let EndpointAddress::Tcp(address) = params.address {

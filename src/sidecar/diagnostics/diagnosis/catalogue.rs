@@ -236,12 +236,6 @@ catalogue! {
              Services such as ",
             "set `socketLB.hostNamespaceOnly=true` in the chart of Cilium, and restart its agents; with another network plug-in, turn \
              off its load balancing at `connect()`";
-        /// The mesh has an operator token, but any local user can still change this service through the admin API. See
-        /// [`admin.restricted`](admin-api.md#other-users-of-the-machine). A written `false` ends the note. `status --all`
-        /// leaves it out.
-        AdminUnrestricted = "admin-unrestricted", Note, [], Counted,
-            "every user of this machine can change who may call this service, drain it, and use the keys of all applications",
-            "set `admin.restricted: true`, and restart the sidecar; to accept it and end this note, write `false`";
         /// The outbound listener has an address of the network, `tls`, `proxy_protocol` or `trusted_hops`, so it seems to have
         /// visitors. Give them an [entry point](entry-points.md#move-visitors-off-the-outbound-listener).
         VisitorsTrusted = "visitors-trusted", Note, [], Counted,

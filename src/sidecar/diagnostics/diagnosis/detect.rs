@@ -55,8 +55,8 @@ pub(super) fn in_mesh(survey: &Survey) -> Vec<Finding<'_>> {
         {
             found.add(Kind::SharedOutdated, Fact::Behind(&ahead.member.node));
         }
-        // The first is a setting of one machine, and the senders report the second.
-        found.all.retain(|finding| !matches!(finding.kind, Kind::AdminUnrestricted | Kind::PortBlockedIn));
+        // The senders report a blocked port.
+        found.all.retain(|finding| !matches!(finding.kind, Kind::PortBlockedIn));
         let mut own =
             found.all.iter_mut().filter(|finding| finding.concerns == [Concern::Inbound]).peekable();
         if own.peek().is_some() && gets_only_copies(survey, seen) {

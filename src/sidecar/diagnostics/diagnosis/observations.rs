@@ -106,7 +106,6 @@ observed! {
         is_overloaded: bool,
         lacks_descriptors: bool,
         has_full_listener: bool,
-        has_open_admin: bool,
         /// Whether visitors seem to use the outbound listener.
         trusts_visitors: bool,
         capture_gap: Option<CaptureGap>,

@@ -33,7 +33,7 @@ def consul() -> None:
             start_consul(name, reader.machines[name], pay)
         shop.run("consul intention create -allow web shop")
         web.until("curl --fail http://127.0.0.1:9191/ && curl --fail http://127.0.0.1:9192/")
-        s1.set_up("outrigger init --restrict-admin")
+        s1.set_up("outrigger init")
         for title in ("1. Add a sidecar to the called service", "2. Copy the intentions", "3. Add a sidecar to the caller",
                       "4. Move the calls"):
             reader.follow(title, on="web")

@@ -218,10 +218,6 @@ a node that replaces ClusterIPs:
   seen: { process: { bypassed_service: api.prod } }
   is: warning services-bypassed
 
-an open admin API:
-  seen: { process: { has_open_admin: true } }
-  is: note admin-unrestricted
-
 visitors at the outbound listener:
   seen: { process: { trusts_visitors: true } }
   is: note visitors-trusted

@@ -32,7 +32,7 @@ use outrigger_net::capture::report::Report;
 use outrigger_process::{records::RecordState, state::Running};
 use outrigger_rt::{Phase, clock};
 use outrigger_snapshot::MeshSnapshot;
-use outrigger_types::{EndpointAddress, Mono};
+use outrigger_types::Mono;
 
 /// The sidecar at one moment.
 pub(super) struct Collector<'a> {
@@ -115,8 +115,6 @@ impl<'a> Collector<'a> {
     fn process(&self) -> Process {
         let running = &self.running;
         let state = &self.parts.state;
-        let admin = &running.bundle.admin;
-        let is_open = matches!(admin.address, EndpointAddress::Tcp(_)) && admin.access.token.is_none();
         let records = &running.shared.records;
         let rejected = records.iter().filter_map(|entry| match &entry.state {
             RecordState::Quarantined { reason, .. } => Some(error(&entry.record.key(), reason, None)),
@@ -138,11 +136,6 @@ impl<'a> Collector<'a> {
             is_overloaded: running.overloaded,
             lacks_descriptors: running.lacks_descriptors,
             has_full_listener: running.has_full_listener,
-            // Without an operator, every member may change nearly everything anyway.
-            has_open_admin: is_open
-                && !admin.access.is_restricted
-                && !admin.is_open_on_purpose
-                && admin.access.operator.is_some(),
             trusts_visitors: running.bundle.listeners.outbound_with_visitors().is_some(),
             capture_gap: self.history.capture_gap,
             // Without the rules, an earlier test says nothing.

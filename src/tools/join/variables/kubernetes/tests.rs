@@ -120,7 +120,7 @@ impl Cluster {
             instance: None,
             port_offset: Some(self.address.port() - ServerAddress::DEFAULT_PORT),
             tags: Vec::new(),
-            restrict_admin: false,
+            restrict_admin: true,
             is_starting: false,
             has_watch: false,
             ssh_ports: [].into(),
