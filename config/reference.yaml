@@ -769,9 +769,12 @@ intentions:
 #   # With `true`, a starting sidecar serves no callers until it has loaded the access rules from the store. With `false`, it
 #   # accepts callers earlier, even those that a rule in the store denies.     restart
 #   wait_for_rules: true
-#   # Public keys of age, for which `outrigger raft snapshot save` encrypts a backup of this sidecar. The secret key of any one
-#   # opens it. A server that joins copies the list. Default: none, and backups are not encrypted; example
+#   # Public keys from `age-keygen` for which the backups of this server are encrypted. The secret key of any one opens them. Either
+#   # all are post-quantum, or none. A server that joins copies the list. Default: none, so no backup can be saved; example
 #   backup_recipients: [age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p]
+#   # How often you back up the mesh. A server warns if a backup fails, or if the last one is older than one and a half of these
+#   # intervals. With `0s` it does neither.
+#   backup_interval: 1d
 #   # A voter starts an election after three to four of these intervals without a heartbeat. The value must be at least 1.5 times
 #   # the round-trip time between voters.     restart
 #   election_timeout: 300ms

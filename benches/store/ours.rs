@@ -268,6 +268,7 @@ fn params(mode: StoreMode, data_dir: Option<PathBuf>, bind: SocketAddr) -> Param
         strict_servers: false,
         wait_for_rules: true,
         backup_recipients: Vec::new(),
+        backup_interval: None,
     }
 }
 

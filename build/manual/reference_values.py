@@ -29,6 +29,7 @@ POLICY = keys(namespace={"type": "string", "minLength": 1}, podSelector=SELECTOR
 VALUES = keys(
     image=keys(repository=SCALAR, tag=SCALAR, pullPolicy={"enum": ["IfNotPresent", "Always", "Never", "", None]}),
     trustDomain=SCALAR, storage=keys(size=SCALAR, className=SCALAR), admissionPolicy=SCALAR, machines=keys(names=SCALAR),
+    checkSettings=SCALAR,
     nodeAgent=keys(enabled=FLAG, resources=RESOURCES, imagePullSecrets=LIST, nodeSelector=MAP),
     sidecar=keys(resources=RESOURCES, preserveSource=SCALAR, settings=SETTINGS),
     servers=keys(resources=RESOURCES, settings=SETTINGS, imagePullSecrets=LIST, nodeSelector=MAP, tolerations=LIST,

@@ -570,6 +570,22 @@ tests:
               summary: "The copy of the certificate authority is out of date, or another authority has taken over"
               runbook: docs/reference/troubleshooting.md#outriggerauthorityatrisk
 
+  - name: the backup job fails, and is mended
+    interval: 1m
+    input_series:
+      - { series: 'outrigger_condition{instance="a",condition="backup-failed",severity="warning"}', values: 1x20 0x5 }
+      - { series: 'outrigger_condition{instance="b",condition="backup-failed",severity="warning"}', values: 1x20 0x5 }
+      - { series: 'outrigger_condition{instance="a",condition="backup-overdue",severity="warning"}', values: 0x26 }
+    alert_rule_test:
+      - alertname: OutriggerBackupsFail
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: { severity: warning, condition: backup-failed }
+            exp_annotations:
+              summary: "The backups of the mesh have stopped: backup-failed"
+              runbook: docs/reference/troubleshooting.md#outriggerbackupsfail
+      - { alertname: OutriggerBackupsFail, eval_time: 23m, exp_alerts: [] }
+
   - name: two servers miss four machines, and restart meanwhile
     interval: 1m
     input_series:

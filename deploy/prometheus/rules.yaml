@@ -255,6 +255,15 @@ groups:
           summary: The copy of the certificate authority is out of date, or another authority has taken over
           runbook: docs/reference/troubleshooting.md#outriggerauthorityatrisk
 
+      # Every server reads the same history, and compares it with its `store.backup_interval`.
+      - alert: OutriggerBackupsFail
+        expr: max by (condition) (outrigger_condition{condition=~"backup-failed|backup-overdue"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The backups of the mesh have stopped: {{ $labels.condition }}"
+          runbook: docs/reference/troubleshooting.md#outriggerbackupsfail
+
       # Every server counts the same machines. The window bridges the restart of the only one.
       - alert: OutriggerMachinesAbsent
         expr: max(max_over_time(outrigger_condition{condition="member-absent"}[2m])) > 0

@@ -45,8 +45,14 @@ fn check(kv: &Kv) {
 
 /// Parses the list of files in a backup with a valid digest: an accepted one stays inside its directories.
 pub(crate) fn backup(input: &[u8]) {
-    use outrigger::cli::backup::{Content, join, split};
+    use outrigger::cli::backup::{Content, Recipients, RecoveryKey, join, split};
     use std::path::{Component, Path};
+
+    let text = String::from_utf8_lossy(input);
+    let _ = RecoveryKey::parse(&text);
+    if let Ok(recipients) = Recipients::parse(&[text.into_owned()]) {
+        assert!(recipients.encrypt(b"backup").is_ok());
+    }
 
     let _ = split(input);
     let mut bytes = [b"outrigger backup 1\n", input].concat();

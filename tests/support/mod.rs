@@ -3,6 +3,7 @@
 
 pub(crate) mod app;
 pub(crate) mod authority;
+pub(crate) mod backups;
 pub(crate) mod client;
 pub(crate) mod collector;
 pub(crate) mod footprint;

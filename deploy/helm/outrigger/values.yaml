@@ -19,6 +19,10 @@ storage:
 # With `none`, you use `outrigger inject` instead.
 admissionPolicy: auto
 
+# Before an upgrade, a Job has the new image check `servers.settings`, `sidecar.settings` and the annotations of pods. If one is
+# invalid, the upgrade stops, and changes nothing.
+checkSettings: true
+
 machines:
   # Whether pods resolve NAME.mesh for the services outside the cluster. The servers then keep Services in the namespace `mesh`.
   names: true
@@ -47,8 +51,8 @@ sidecar:
 servers:
   resources:
     requests: { cpu: 100m, memory: 128Mi }
-  # Keys of the configuration for the servers, such as `mtls: { ca: { leaf_ttl: 11d } }`. To encrypt backups, create a
-  # recovery key with `age-keygen`, and put its public half here: `store: { backup_recipients: [age1…] }`. Keep the key itself
+  # Keys of the configuration for the servers, such as `mtls: { ca: { leaf_ttl: 11d } }`. Backups need a recovery key:
+  # create one with `age-keygen`, and put its public half here: `store: { backup_recipients: [age1…] }`. Keep the key itself
   # neither in the cluster nor with the backups.
   settings: {}
   # For pulling the image of the servers; pods with sidecars use their own.

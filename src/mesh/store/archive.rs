@@ -1,5 +1,5 @@
 //! A snapshot of the whole store in one file: saved from a running server, inspected, and restored in place of a log.
-//! It has a digest of its content and is not encrypted: protect the file like the data of the store.
+//! It has a digest of its content and is not encrypted yet: the admin API does that before it hands one out.
 
 use std::{io, path::Path, time::Duration};
 

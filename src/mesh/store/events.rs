@@ -43,6 +43,10 @@ text_enum! {
         Rotated = "rotated",
         /// The store, for a backup. The server cannot know what has become of it.
         Exported = "exported",
+        /// A backup with the files of a server, which the command has written whole.
+        Saved = "saved",
+        /// A backup.
+        Failed = "failed",
         /// The store or the certificate authority.
         Restored = "restored",
     }

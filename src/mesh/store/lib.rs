@@ -5,6 +5,7 @@
 
 mod archive;
 pub mod backend;
+pub mod backups;
 pub mod bodies;
 mod bootstrap_file;
 mod bootstrap_runner;

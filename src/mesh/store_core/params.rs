@@ -38,8 +38,10 @@ pub struct Params {
     pub keyspaces: Keyspaces,
     /// Whether inbound requests are rejected after a start until the rules in the store are read.
     pub wait_for_rules: bool,
-    /// The public keys, in the format of age, for which the command line encrypts a backup.
+    /// The public keys, in the format of age, for which a backup is encrypted.
     pub backup_recipients: Vec<String>,
+    /// How often the mesh is backed up; `None` if nothing is to be reported about backups.
+    pub backup_interval: Option<Duration>,
 }
 
 /// Role of a node.

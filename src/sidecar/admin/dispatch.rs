@@ -7,7 +7,7 @@ use http::{Request, StatusCode};
 use super::{
     Handlers, OperatorOrder, Problem, ReloadMode, ReportFuture, Scope,
     audit::Audit,
-    author,
+    author, backup,
     body::{Body, parse, read_body},
     caller::Caller,
     client::Client,
@@ -217,7 +217,7 @@ async fn call_handler(
             context.auth.require_operator(client)?;
             let store = author::store_for(context, client, &request).await?;
             let author = author::of_change(context, client, request.headers()).await;
-            raft::snapshot(store, &author, parse_only_flag(request.uri().query(), "stale")?).await
+            backup::download(handlers, store, &author, request.uri().query()).await
         }
         Handler::Drain => drain(handlers, request).await,
         Handler::Reload => reload(handlers, request).await,

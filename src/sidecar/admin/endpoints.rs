@@ -268,7 +268,7 @@ pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 52] = [
         "/v1/raft/snapshot",
         Snapshot,
         "GET",
-        "backup of the whole store as a file; ?stale: from this server's replica",
+        "backup of the whole store, encrypted for the recovery keys; ?stale: from this server's replica",
     ),
     ("/v1/drain", Drain, "POST, DELETE", "POST sends callers to other instances, DELETE brings them back"),
     ("/v1/reload", Reload, "POST", "reload the configuration; ?dry_run"),

@@ -106,6 +106,8 @@ pub struct Handlers {
     pub service: View<Option<Arc<str>>>,
     /// The replicated store; `None` without one.
     pub store: View<Result<Option<Store>, Problem>>,
+    /// The public keys for which backups are encrypted.
+    pub backup_recipients: View<Vec<String>>,
     /// The log level.
     pub log_level: View<String>,
     /// Changes the log level. The old level stays if the new one is invalid.
@@ -153,6 +155,7 @@ impl Handlers {
             config: View::unavailable(reason),
             service: View::default(),
             store: View::unavailable(reason),
+            backup_recipients: View::default(),
             log_level: View::default(),
             set_log_level: Action::unavailable(reason),
         }

@@ -9,6 +9,7 @@
 mod audit;
 mod author;
 pub mod await_applied;
+mod backup;
 pub mod base64;
 pub mod body;
 mod caller;

@@ -1,4 +1,4 @@
-//! Servers of the replicated store over HTTP: their status and list, commands that change it, and backups.
+//! Servers of the replicated store over HTTP: their status and list, and commands that change it.
 
 mod json;
 
@@ -12,8 +12,8 @@ use super::{
     response::{self, AdminResponse},
     timeouts::STORE_TIMEOUT,
 };
-use outrigger_api::store::{NodeBody, OMITTED_ENTRIES, StoreMemberList, StoreOrder, StoreStatus};
-use outrigger_store::{EmbeddedStore, Level, Store, StoreError, events::Action};
+use outrigger_api::store::{NodeBody, StoreMemberList, StoreOrder, StoreStatus};
+use outrigger_store::{EmbeddedStore, Store, StoreError, events::Action};
 use outrigger_store_core::operator_command::{MembershipError, OperatorCommand};
 
 /// Command.
@@ -78,22 +78,7 @@ pub(super) async fn execute(
     Ok(response::with_outcome(&description, done))
 }
 
-/// A backup of the whole store for `author`; with `stale`, from the replica of this node.
-pub(super) async fn snapshot(
-    store: Option<Store>,
-    author: &str,
-    stale: bool,
-) -> Result<AdminResponse, Problem> {
-    let level = if stale { Level::Eventual } else { Level::Strong };
-    let store = require_store(store)?;
-    let backup = embedded(&store)?.archive(level).await?;
-    store.on_behalf_of(author).record(Action::Exported, "store", "").await;
-    let mut response = response::content("application/octet-stream", backup.file);
-    response.headers_mut().insert(OMITTED_ENTRIES, backup.omitted.into());
-    Ok(response)
-}
-
-fn embedded(store: &Store) -> Result<&EmbeddedStore, Problem> {
+pub(super) fn embedded(store: &Store) -> Result<&EmbeddedStore, Problem> {
     let detail = "this sidecar does not use the embedded store";
     store.embedded().ok_or_else(|| Problem::not_found(detail))
 }

@@ -31,6 +31,10 @@ pub(super) fn running(process: &Process, log: &Arc<LogHandle>, store: Option<Sto
     handlers
         .service
         .register(&process.state, |state| Some(Arc::clone(&state.running().bundle.directory.local.name)));
+    handlers.backup_recipients.register(&process.state, |state| {
+        let bundle = state.running().bundle;
+        bundle.store.as_ref().map(|store| store.backup_recipients.clone()).unwrap_or_default()
+    });
     handlers.store.register(&Arc::new(store), |store| Ok(store.clone()));
     handlers
 }

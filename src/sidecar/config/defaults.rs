@@ -68,6 +68,8 @@ pub(super) const ETCD_TIMEOUT: Duration = Duration::from_secs(3);
 /// Much longer than servers of one mesh need, and short compared with the timeout of clients.
 pub(super) const KEYSPACE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const STORE_SHORTEST_HEARTBEAT: Duration = Duration::from_millis(10);
+/// That of the job in the production guide.
+pub(super) const STORE_BACKUP_INTERVAL: Duration = Duration::from_hours(24);
 /// After a shorter time, a restarting server would already have been replaced.
 pub(super) const STORE_DEAD_AFTER: RangeInclusive<Duration> =
     Duration::from_secs(2)..=Duration::from_secs(60 * 60);

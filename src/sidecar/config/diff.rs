@@ -36,7 +36,8 @@ const RESTART_KEYS: [&str; 20] = [
 ];
 
 /// Exceptions from [`RESTART_KEYS`] that are applied immediately.
-const HOT_RELOAD_KEYS: [&str; 3] = ["mesh.weight", "mesh.route_by_name", "store.backup_recipients"];
+const HOT_RELOAD_KEYS: [&str; 4] =
+    ["mesh.weight", "mesh.route_by_name", "store.backup_recipients", "store.backup_interval"];
 
 /// Paths of changed keys, without values, which may be secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -101,6 +102,7 @@ impl Config {
             std::mem::replace(&mut self.store, running.store.clone()).zip(self.store.as_mut())
         {
             store.backup_recipients = new.backup_recipients;
+            store.backup_interval = new.backup_interval;
         }
         self.kubernetes.clone_from(&running.kubernetes);
         self.listeners.mtls.max_handshakes = running.listeners.mtls.max_handshakes;

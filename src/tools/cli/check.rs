@@ -181,10 +181,18 @@ fn explain(id: &str, streams: &mut Streams<'_>) -> io::Result<u8> {
 
 fn read(file: &Path) -> io::Result<Text> {
     if file == Path::new("-") {
-        Text::read("<stdin>", io::stdin().lock())
-    } else {
-        FileSource::new(file).read()
+        return Text::read("<stdin>", io::stdin().lock());
     }
+
+    // A pod has no file before its first start. The chart checks its settings that way before an upgrade.
+    if file == Layout::find(None).file() && !file.exists() {
+        let draft =
+            outrigger_join::configuration_of_new_pod().map_err(|failure| io::Error::other(failure.text))?;
+        if let Some(draft) = draft {
+            return Text::read("<new pod>", draft.as_bytes());
+        }
+    }
+    FileSource::new(file).read()
 }
 
 fn report(findings: &Findings, output: Output, style: Style, to: &mut dyn Write) -> io::Result<()> {

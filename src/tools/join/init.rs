@@ -7,10 +7,11 @@ use super::{
     file::{AUTHORITY_KEY, ConfigFile, GOSSIP_KEY},
     instance::Placed,
     machine::{self, Machine},
-    recovery_key::RecoveryKey,
+    recovery_key::{KEEP_AWAY, KeyFile},
     setup::{Origin, Setup, new_secret, write_line},
 };
 use outrigger_authority::joining::{Role, Settings};
+use outrigger_backup::{NEW_KEY_COMMAND, NewKey};
 use outrigger_config::BACKUP_RECIPIENTS;
 use outrigger_console::{exit, failure::Failure, output::print_text};
 use outrigger_identity::ca::{Authority, MasterKey, Params, ReplicaNote};
@@ -36,7 +37,7 @@ pub struct InitArgs {
     /// Trust domain of the mesh, as in spiffe://NAME/service/web
     #[arg(long, value_name = "NAME", env = "OUTRIGGER_TRUST_DOMAIN", default_value_t = TrustDomain::default())]
     pub(super) trust_domain: TrustDomain,
-    /// Write a new recovery key to this file. Backups are then encrypted, and only that key opens them
+    /// Write a new recovery key to this file. Backups need one, and only that key opens them
     #[arg(long, value_name = "FILE")]
     pub(super) recovery_key: Option<PathBuf>,
 }
@@ -55,7 +56,7 @@ pub fn init(args: &InitArgs) -> Result<(), Failure> {
     let dir = args.machine.dir.as_ref().map(|dir| format!(" --dir {}", dir.display())).unwrap_or_default();
     let recovery = match &args.recovery_key {
         Some(file) => format!("{} (only it opens a backup; {KEEP_AWAY})", file.display()),
-        None => "none, so backups are not encrypted; see `outrigger raft snapshot save --help`".to_owned(),
+        None => format!("none; before the first backup, run `{NEW_KEY_COMMAND}{dir}`"),
     };
     print_text(&format!(
         "founded a mesh; this machine is `{node}`, of the service `{service}`\n  \
@@ -82,8 +83,9 @@ pub(super) fn found(args: &InitArgs, origin: Origin) -> Result<Settings, Failure
     let layout = machine.layout();
     let mut setup = Setup::begin(layout.clone())?;
     let ip = machine.advertised_ip(None)?;
-    let recovery_key = recovery_key.as_ref().map(|file| RecoveryKey::create(file, &layout)).transpose()?;
-    let recipients = |key: &RecoveryKey| (BACKUP_RECIPIENTS.to_owned(), [&*key.recipient].as_slice().into());
+    let recovery_key =
+        recovery_key.as_ref().map(|file| KeyFile::create(&NewKey::generate(), file, &layout)).transpose()?;
+    let recipients = |key: &KeyFile| (BACKUP_RECIPIENTS.to_owned(), [&*key.recipient].as_slice().into());
     setup.start_writing()?;
     let key = MasterKey::random()?;
     key.write(&layout.state.join(AUTHORITY_KEY))?;
@@ -109,9 +111,8 @@ pub(super) fn found(args: &InitArgs, origin: Origin) -> Result<Settings, Failure
         tags: BTreeMap::new(),
     };
     setup.finish(&ConfigFile { settings: &settings, machine, layout: &layout, ip }, origin)?;
-    recovery_key.into_iter().for_each(RecoveryKey::keep);
+    recovery_key.into_iter().for_each(KeyFile::keep);
     Ok(settings)
 }
 
-const KEEP_AWAY: &str = "move it off this server, and never keep it with the backups";
 const DAY: Duration = Duration::from_secs(24 * 3600);

@@ -4,6 +4,7 @@
 mod capture;
 mod contact;
 mod disposable;
+mod draft;
 mod file;
 pub mod history;
 mod init;
@@ -11,6 +12,7 @@ mod instance;
 mod invite;
 mod join;
 mod machine;
+mod new_key;
 mod on_server;
 mod platform;
 mod recovery_key;
@@ -27,7 +29,8 @@ pub use self::{
     init::{InitArgs, init},
     invite::{InviteArgs, invite},
     join::{JoinArgs, join},
+    new_key::{NewKeyArgs, new_key},
     on_server::sign_as_root,
     replication::{catch_up, confirm_replication, in_step_with_store, revoke_token},
-    variables::{configuration_file, hold_pod, wait_for_capture},
+    variables::{configuration_file, configuration_of_new_pod, hold_pod, wait_for_capture},
 };

@@ -1,4 +1,4 @@
-//! The recovery key that `outrigger init` offers: backups are encrypted for its public half (ADR 0096).
+//! The file of a new recovery key, for `outrigger init` and `outrigger raft snapshot new-key` (ADR 0096).
 
 use std::{
     fs::{self, OpenOptions},
@@ -7,20 +7,22 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use age::{secrecy::ExposeSecret as _, x25519::Identity};
-
+use outrigger_backup::NewKey;
 use outrigger_console::{exit, failure::Failure, layout::Layout};
 
-/// A new key in its file. Dropping it before [`RecoveryKey::keep`] removes the file.
-pub(super) struct RecoveryKey {
+/// What the user must do with the file.
+pub(super) const KEEP_AWAY: &str = "move it off this server, and never keep it with the backups";
+
+/// A new key in its file. Dropping it before [`KeyFile::keep`] removes the file.
+pub(super) struct KeyFile {
     /// The public half.
     pub(super) recipient: String,
     file: Option<PathBuf>,
 }
 
-impl RecoveryKey {
-    /// Writes a file in the format of `age-keygen`. It must not exist, nor be in the directories of `layout`, which do.
-    pub(super) fn create(file: &Path, layout: &Layout) -> Result<Self, Failure> {
+impl KeyFile {
+    /// Writes `key` in the format of `age-keygen`. The file must not exist, nor be in the directories of `layout`, which do.
+    pub(super) fn create(key: &NewKey, file: &Path, layout: &Layout) -> Result<Self, Failure> {
         let name = file.display();
         let directory = std::path::absolute(file).ok().and_then(|file| file.parent()?.canonicalize().ok());
         let is_inside = |own: &PathBuf| {
@@ -32,6 +34,7 @@ impl RecoveryKey {
                 Failure::new(exit::USAGE, error).with_hint("name a file elsewhere, such as ~/recovery.key")
             );
         }
+
         let failed = |error: std::io::Error| match error.kind() {
             ErrorKind::AlreadyExists => {
                 Failure::new(exit::CONFLICT, format!("{name} already exists; nothing was changed")).with_hint(
@@ -42,12 +45,10 @@ impl RecoveryKey {
         };
         let mut open =
             OpenOptions::new().write(true).create_new(true).mode(0o600).open(file).map_err(failed)?;
-        #[expect(deprecated, reason = "the `age` program of Debian has no post-quantum keys")]
-        let secret = Identity::generate();
-        let key = Self { recipient: secret.to_public().to_string(), file: Some(file.to_owned()) };
-        let text = format!("# public key: {}\n{}\n", key.recipient, secret.to_string().expose_secret());
-        open.write_all(text.as_bytes()).and_then(|()| open.sync_all()).map_err(failed)?;
-        Ok(key)
+
+        let created = Self { recipient: key.recipient(), file: Some(file.to_owned()) };
+        open.write_all(key.expose_file().as_bytes()).and_then(|()| open.sync_all()).map_err(failed)?;
+        Ok(created)
     }
 
     pub(super) fn keep(mut self) {
@@ -55,7 +56,7 @@ impl RecoveryKey {
     }
 }
 
-impl Drop for RecoveryKey {
+impl Drop for KeyFile {
     fn drop(&mut self) {
         // The next run reports a file that stays.
         self.file.iter().for_each(|file| drop(fs::remove_file(file)));

@@ -100,6 +100,18 @@ pub fn hold_pod(dir: Option<&Path>) {
     let _ = own_pod(Layout::find(dir)).and_then(|pod| pod.hold());
 }
 
+/// Returns the configuration that this container would write at its first start, if it has the variables of a sidecar or a server
+/// in Kubernetes. So `outrigger check` can try the settings of a pod before any pod depends on them.
+///
+/// # Errors
+/// A variable is missing or invalid.
+pub fn configuration_of_new_pod() -> Result<Option<String>, Failure> {
+    if given(kubernetes::KIND).is_none() {
+        return Ok(None);
+    }
+    own_pod(Layout::find(None)).map(|pod| Some(pod.draft()))
+}
+
 fn own_pod(layout: Layout) -> Result<Pod, Failure> {
     let layout = if layout == Layout::system() { Layout::container() } else { layout };
     let machine = Machine { is_starting: true, ..from_variables(&layout)? };
@@ -126,7 +138,7 @@ fn from_variables<A: clap::Args>(layout: &Layout) -> Result<A, Failure> {
 }
 
 /// The settings of the first start, which must be those of `service`.
-fn saved(layout: &Layout, service: Option<&str>) -> Result<Settings, Failure> {
+pub(super) fn saved(layout: &Layout, service: Option<&str>) -> Result<Settings, Failure> {
     let path = layout.state.join(SETTINGS);
     let what = format!("cannot read {}", path.display());
     let file = std::fs::read(&path).map_err(context(&what))?;

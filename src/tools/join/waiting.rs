@@ -1,13 +1,7 @@
 //! Tells why a sidecar that starts from variables is still waiting: in its log, on its admin API, and in the events of its pod.
 //! The sidecar has no configuration by then, so `app` cannot.
 
-use std::{
-    collections::BTreeMap,
-    future::pending,
-    net::{Ipv4Addr, SocketAddr},
-    sync::Arc,
-    time::Duration,
-};
+use std::{future::pending, net::SocketAddr, sync::Arc, time::Duration};
 
 use tokio::{
     net::{TcpListener, UnixListener},
@@ -15,19 +9,14 @@ use tokio::{
     time::sleep,
 };
 
-use super::{
-    file::ConfigFile,
-    machine::{Machine, PodRole},
-};
+use super::{draft, machine::Machine};
 use outrigger_admin::{Access, Handlers, Listener, Scope, ServeParams};
 use outrigger_api::{
     rfc3339,
     sidecar::{ConfigHash, Status, WaitingState, WaitingStatus},
 };
-use outrigger_authority::joining::{Role, Settings};
 use outrigger_config::{ProcessEnvironment, Text, load_ports};
 use outrigger_console::output::note;
-use outrigger_identity::ServerAddress;
 use outrigger_probes::Probes;
 use outrigger_rt::clock;
 use outrigger_telemetry::metrics::{AdminMetrics, Registry};
@@ -116,28 +105,12 @@ async fn answer(address: &EndpointAddress, handlers: &Arc<Handlers>, scope: Scop
 /// The `admin.address` that the sidecar is going to have, and for the sidecar of a pod the address of its probes.
 /// `OUTRIGGER_SETTINGS` can change them, but the servers cannot.
 fn addresses(machine: &Machine) -> Option<(EndpointAddress, Option<SocketAddr>)> {
-    let is_server = machine.pod.as_ref().is_some_and(|pod| matches!(pod.role, PodRole::Server { .. }));
-    let settings = Settings {
-        service: "unknown".to_owned(),
-        node: "unknown".to_owned(),
-        trust_domain: "unknown".to_owned(),
-        seeds: vec!["unknown:1".to_owned()],
-        servers: vec!["unknown:1".to_owned()],
-        operator_key: None,
-        role: if is_server { Role::Server } else { Role::Client },
-        encrypts_store: false,
-        common: BTreeMap::new(),
-        tags: BTreeMap::new(),
-    };
-    let file = ConfigFile {
-        settings: &settings,
-        machine,
-        layout: &machine.layout(),
-        ip: machine.address.as_ref().and_then(ServerAddress::ip).unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
-    };
-    let text = Text::read("", file.text("").as_bytes()).ok()?;
+    let text = Text::read("", draft::text(machine).as_bytes()).ok()?;
     let admin = load_ports(&text, &ProcessEnvironment).ok()?.admin;
-    Some((admin.address, admin.metrics_address.filter(|_| machine.pod.is_some() && !is_server)))
+    Some((
+        admin.address,
+        admin.metrics_address.filter(|_| machine.pod.is_some() && !draft::is_server(machine)),
+    ))
 }
 
 fn listen(address: &EndpointAddress) -> Option<Listener> {

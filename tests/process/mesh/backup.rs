@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt as _};
 
-use crate::support::{eventually, machine::Machine, sidecar::Directory};
+use crate::support::{backups::key_for, eventually, machine::Machine, sidecar::Directory};
 
 /// Repeats a command until the store serves it.
 async fn insist(machine: &Machine, command: &[&str]) -> String {
@@ -20,8 +20,8 @@ async fn wait_until_remembered(server: &Machine, member: &Machine) {
 
 async fn save(server: &Machine, safe: &Directory, name: &str) -> String {
     let file = safe.0.join(name).display().to_string();
-    let printed = server.succeed(&["raft", "snapshot", "save", &file]).await;
-    assert!(printed.contains("not encrypted") && !printed.contains("warning"), "{printed}");
+    let printed = server.save_backup(&file).await;
+    assert!(printed.contains("encrypted for 1 recovery key") && !printed.contains("warning"), "{printed}");
     file
 }
 
@@ -29,7 +29,7 @@ async fn save(server: &Machine, safe: &Directory, name: &str) -> String {
 async fn restore_on_empty_disk(server: &mut Machine, backup: &str) {
     server.stop("KILL").await;
     fs::remove_dir_all(server.path("")).unwrap();
-    let printed = server.succeed(&["raft", "snapshot", "restore", backup]).await;
+    let printed = server.succeed_restoring(backup, &[]).await;
     assert!(printed.contains("are those of the backup"), "{printed}");
     server.launch().await;
 }
@@ -52,7 +52,7 @@ async fn epoch(machine: &Machine) -> u64 {
 /// Restores `backup` of `original` on another machine, and starts that.
 async fn restored_beside(original: &Machine, backup: &str) -> Machine {
     let mut server = Machine::empty("server");
-    server.succeed(&["raft", "snapshot", "restore", backup]).await;
+    server.succeed_restoring(backup, &[]).await;
     server.edit(|text| text.replace(&format!("{}:", original.ip), &format!("{}:", server.ip)));
     server.launch().await;
     server
@@ -95,13 +95,16 @@ async fn one_file_brings_back_a_server_in_another_directory_and_at_another_addre
     let backup = save(&lost, &safe, "backup").await;
     assert_eq!(fs::metadata(&backup).unwrap().permissions().mode() & 0o777, 0o600);
     assert_eq!(lost.run(&["raft", "snapshot", "save", &backup]).await.code, 1);
-    assert_eq!(lost.run(&["raft", "snapshot", "restore", &backup, "--accept-data-loss"]).await.code, 7);
-    let token = lost.succeed(&["raft", "snapshot", "inspect", &backup, "--extract", "operator.token"]).await;
+    assert_eq!(lost.restore_backup(&backup, &["--accept-data-loss"]).await.code, 7);
+    let key = key_for(&backup);
+    let extract =
+        ["raft", "snapshot", "inspect", &backup, "--recovery-key", &key, "--extract", "operator.token"];
+    let token = lost.succeed(&extract).await;
     assert_eq!(token, lost.read("operator.token").trim());
     lost.stop("KILL").await;
 
     let mut server = Machine::empty("server");
-    server.succeed(&["raft", "snapshot", "restore", &backup]).await;
+    server.succeed_restoring(&backup, &[]).await;
     assert_eq!(server.read("identity/added-later"), "kept");
     server.edit(|text| text.replace(&format!("{}:", lost.ip), &format!("{}:", server.ip)));
     drop(lost);
@@ -122,11 +125,12 @@ async fn a_disk_with_its_files_gets_only_the_store_and_another_machine_saves_onl
     let admin = server.address(15000).to_string();
     let token = server.path("operator.token").display().to_string();
     let elsewhere = Machine::empty("desk");
-    let printed = elsewhere
-        .succeed(&["raft", "snapshot", "save", &store_only, "-a", &admin, "--token-file", &token])
-        .await;
+    let from_afar = ["raft", "snapshot", "save", &store_only, "-a", &admin, "--token-file", &token];
+    assert_eq!(elsewhere.run(&from_afar).await.code, 1);
+    elsewhere.succeed(&[&from_afar[..], &["--store-only"]].concat()).await;
+    let inspect = ["raft", "snapshot", "inspect", &store_only, "--recovery-key", &key_for(&store_only)];
+    let printed = elsewhere.succeed(&inspect).await;
     assert!(printed.contains("has only the store"), "{printed}");
-    assert!(fs::read(&store_only).unwrap().starts_with(b"outrigger store 1\n"));
     server.succeed(&["kv", "put", "colour", "blue"]).await;
     server.succeed(&["cert", "renew"]).await;
     server.stop("KILL").await;
@@ -136,8 +140,8 @@ async fn a_disk_with_its_files_gets_only_the_store_and_another_machine_saves_onl
     let files =
         || ["identity/current/tls.crt", "ca/ca.state", "operator.token"].map(|name| server.read(name));
     let before = files();
-    assert_eq!(server.run(&["raft", "snapshot", "restore", &backup]).await.code, 7);
-    let printed = server.succeed(&["raft", "snapshot", "restore", &backup, "--accept-data-loss"]).await;
+    assert_eq!(server.restore_backup(&backup, &[]).await.code, 7);
+    let printed = server.succeed_restoring(&backup, &["--accept-data-loss"]).await;
     assert!(printed.contains("`mesh.advertise` is 192.0.2.1, which this machine does not have"), "{printed}");
     assert_eq!(files(), before);
     server.edit(|text| text.replace("192.0.2.1", &server.ip.to_string()));
@@ -181,8 +185,8 @@ async fn a_restore_on_an_empty_disk_is_refused_while_another_server_runs() {
     let backup = save(&lost, &safe, "backup").await;
     lost.stop("KILL").await;
     let empty = Machine::empty("s1");
-    let refused = empty.run(&["raft", "snapshot", "restore", &backup]).await;
+    let refused = empty.restore_backup(&backup, &[]).await;
     assert!(refused.code == 7 && refused.text.contains("`s2`"), "{refused:?}");
     other.stop("KILL").await;
-    empty.succeed(&["raft", "snapshot", "restore", &backup]).await;
+    empty.succeed_restoring(&backup, &[]).await;
 }

@@ -2,6 +2,7 @@
 
 mod absent_machines;
 mod backup;
+mod backup_safety;
 mod ca_replicas;
 mod ca_restore;
 pub(crate) mod ca_server;

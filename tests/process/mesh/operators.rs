@@ -89,7 +89,7 @@ async fn an_ended_operator_is_refused_by_absent_members_and_after_a_restore() {
         eventually("it remembers the others", knows).await;
     }
     let backup = safe.0.join("backup").display().to_string();
-    server.succeed(&["raft", "snapshot", "save", &backup]).await;
+    server.save_backup(&backup).await;
 
     off.stop("TERM").await;
     cut_off.signal("STOP");
@@ -110,7 +110,7 @@ async fn an_ended_operator_is_refused_by_absent_members_and_after_a_restore() {
     ada.until_refused(&off, "`ada` was ended").await;
 
     fs::remove_dir_all(server.path("")).unwrap();
-    server.succeed(&["raft", "snapshot", "restore", &backup]).await;
+    server.succeed_restoring(&backup, &[]).await;
     assert_eq!(
         server.read("identity/trust.json").matches("the operator ada ").count(),
         1,
@@ -203,6 +203,7 @@ async fn the_first_token_ends_like_any_other_and_root_can_always_add_an_operator
     server.succeed(&["operators", "add", "bob", &bob.key, "--role", "admin"]).await;
     bob.succeed(&server, &["intentions", "deny", "eve", "--to", "web"]).await;
     // The steps of the production guide for a backup job.
+    server.use_recovery_key().await;
     let (file, safe) = (server.path("operator.token").display().to_string(), Directory::new());
     let save = ["raft", "snapshot", "save", &safe.0.join("backup").display().to_string()].map(str::to_owned);
     let save = save.each_ref().map(String::as_str);
@@ -362,7 +363,7 @@ async fn a_server_that_has_restarted_or_was_restored_still_names_a_member_that_i
     eventually("the store lists the member", listed).await;
     Person::added(&server, "ada", ADMIN).await;
     let backup = safe.0.join("backup").display().to_string();
-    server.succeed(&["raft", "snapshot", "save", &backup]).await;
+    server.save_backup(&backup).await;
 
     cut_off.signal("STOP");
     server.stop("KILL").await;
@@ -376,7 +377,7 @@ async fn a_server_that_has_restarted_or_was_restored_still_names_a_member_that_i
 
     server.stop("KILL").await;
     fs::remove_dir_all(server.path("")).unwrap();
-    server.succeed(&["raft", "snapshot", "restore", &backup]).await;
+    server.succeed_restoring(&backup, &[]).await;
     server.launch().await;
     assert_outcome(&server.run(&["operators", "end", "ada"]).await, 8, "not enforced by cut-off");
     let revert = server.run(&["state", "revert", "before-restore"]).await;

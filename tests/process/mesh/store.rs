@@ -8,7 +8,7 @@ use crate::{
     support::{
         App, Client, ELECTION_TIMEOUT, Sidecar,
         authority::{Authority, CertDir},
-        eventually,
+        backups, eventually,
         sidecar::{Directory, free_address, run, with},
     },
 };
@@ -659,22 +659,24 @@ fn assert_removal_is_audited(sidecar: &Sidecar, removed: &str) {
 #[tokio::test]
 #[ignore = "full level: starts three servers of the store"]
 async fn the_store_is_restored_from_a_saved_snapshot() {
-    let mut trio = Trio::start_with(fast_timeouts()).await;
+    let mut trio = Trio::start_with(with(fast_timeouts(), backups::settings())).await;
     put(trio.node(0), "a", "1");
     let file = trio.directories[0].0.join("store.snapshot").display().to_string();
     let admin = trio.node(1).admin().to_string();
-    let (code, stdout, stderr) = raft(&["snapshot", "save", &file, "-a", &admin]);
+    let save = ["snapshot", "save", &file, "--store-only", "-a", &admin];
+    let (code, _, stderr) = raft(&save);
     assert_eq!(code, Some(0), "{stderr}");
-    assert!(stdout.contains("1 key\n"), "{stdout}");
+    let key = backups::key_for(&file);
+    let with_key = |arguments: &[&str]| raft(&[arguments, &["--recovery-key", &key]].concat());
     // An existing file is not overwritten.
-    assert_eq!(raft(&["snapshot", "save", &file, "-a", &admin]).0, Some(1));
-    let (code, stdout, _) = raft(&["snapshot", "inspect", &file]);
+    assert_eq!(raft(&save).0, Some(1));
+    let (code, stdout, _) = with_key(&["snapshot", "inspect", &file]);
     assert_eq!(code, Some(0));
-    assert!(stdout.contains("epoch 0") && stdout.contains("digest"), "{stdout}");
+    assert!(stdout.contains("epoch 0") && stdout.contains("1 key,") && stdout.contains("digest"), "{stdout}");
     let truncated = trio.directories[0].0.join("torn").display().to_string();
     let bytes = std::fs::read(&file).expect("the snapshot file must be readable");
     std::fs::write(&truncated, &bytes[..bytes.len() - 1]).expect("the temp file must be writable");
-    let (code, _, stderr) = raft(&["snapshot", "inspect", &truncated]);
+    let (code, _, stderr) = with_key(&["snapshot", "inspect", &truncated]);
     assert_eq!(code, Some(1));
     assert!(stderr.contains("truncated or damaged"), "{stderr}");
 
@@ -682,9 +684,13 @@ async fn the_store_is_restored_from_a_saved_snapshot() {
     put(trio.node(0), "b", "2");
     (0..3).for_each(|index| trio.kill(index));
     let config = trio.config_file(0);
-    assert_eq!(raft(&["snapshot", "restore", &truncated, "-c", &config, "--accept-data-loss"]).0, Some(1));
-    assert_eq!(raft(&["snapshot", "restore", &file, "-c", &config]).0, Some(7));
-    let (code, stdout, stderr) = raft(&["snapshot", "restore", &file, "-c", &config, "--accept-data-loss"]);
+    assert_eq!(
+        with_key(&["snapshot", "restore", &truncated, "-c", &config, "--accept-data-loss"]).0,
+        Some(1)
+    );
+    assert_eq!(with_key(&["snapshot", "restore", &file, "-c", &config]).0, Some(7));
+    let (code, stdout, stderr) =
+        with_key(&["snapshot", "restore", &file, "-c", &config, "--accept-data-loss"]);
     assert_eq!(code, Some(0), "{stderr}");
     assert!(stdout.contains("recovered in epoch 1"), "{stdout}");
     trio.restart(0).await;

@@ -118,11 +118,11 @@ async fn a_later_epoch_of_a_member_stops_no_server_and_gets_no_client() {
     // Any content would do; the ID of the store is no secret.
     let (snapshot, file) =
         (web.path("snapshot").display().to_string(), web.path("outrigger.yaml").display().to_string());
-    founder.succeed(&["raft", "snapshot", "save", &snapshot]).await;
+    founder.save_backup(&snapshot).await;
     put(&founder, "blue").await;
     web.stop("KILL").await;
     call_itself_a_server(&web);
-    web.succeed(&["raft", "snapshot", "restore", &snapshot, "-c", &file, "--accept-data-loss"]).await;
+    web.succeed_restoring(&snapshot, &["-c", &file, "--accept-data-loss"]).await;
     web.launch().await;
     wait_until("the member has announced its epoch", || founder.log().contains("in a later epoch")).await;
 

@@ -11,6 +11,7 @@ use crate::{
     support::{
         App, Client, Sidecar,
         authority::{Authority, CertDir},
+        backups,
         client::send,
         eventually,
         sidecar::{Directory, free_address, with},
@@ -124,7 +125,12 @@ impl Shop {
             with(node("cart", &[], &gossip, Some(&directory)), json!({ "store": { "bootstrap_expect": 1 } }));
         let service = json!({ "service": { "address": payments.endpoint(), "idempotency": {} } });
         let client = with(node("pay", &[&gossip], "127.0.0.1:0", None), service);
-        let cart = mtls_config("cart", &certificates[0], "strict", with(server, admin.clone()));
+        let cart = mtls_config(
+            "cart",
+            &certificates[0],
+            "strict",
+            with(with(server, backups::settings()), admin.clone()),
+        );
         let pay = mtls_config("pay", &certificates[1], "permissive", with(client, admin));
         let (cart, pay) = (Sidecar::start(cart).await, Sidecar::start(pay).await);
         eventually("a store", async || (outrigger(&pay, &["kv", "get", "a"]).0 == Some(5)).then_some(()))
@@ -170,7 +176,7 @@ async fn idempotency_records_are_closed_to_other_services_and_have_a_quota_for_e
     assert_eq!(outrigger(pay, &["kv", "get", "outrigger/idempotency/cart/own"]).0, Some(6));
     assert_eq!(cart.admin_get("/v1/raft/snapshot").await.status, 403);
     let backup = cart.directory().join("backup").display().to_string();
-    shop.as_operator(cart, &["raft", "snapshot", "save", &backup]);
+    shop.as_operator(cart, &["raft", "snapshot", "save", &backup, "--store-only"]);
 
     shop.as_operator(cart, &["kv", "put", "outrigger/quotas", r#"{"idempotency_per_service": 65536}"#]);
     fill(cart, "outrigger/idempotency/cart/").await;
@@ -210,11 +216,16 @@ async fn own_keys_of_the_mesh_need_the_operator_token() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full level: takes seconds with a store, and those tests take turns"]
-async fn a_backup_without_the_records_of_other_services_warns() {
+async fn a_backup_without_the_records_of_other_services_fails_unless_that_is_accepted() {
     let shop = Shop::start_with(|_| json!({})).await;
-    let file = |name| shop.cart.directory().join(name).display().to_string();
-    let save = |name| succeed(&shop.cart, &["raft", "snapshot", "save", &file(name)]);
-    assert!(!save("before").contains("warning"));
+    let save = |name: &str, options: &[&str]| {
+        let file = shop.cart.directory().join(name).display().to_string();
+        outrigger(&shop.cart, &[&["raft", "snapshot", "save", &file, "--store-only"], options].concat())
+    };
+    assert_eq!(save("before", &[]).0, Some(0));
     assert_eq!(shop.charge("first").await, 200);
-    assert!(save("after").contains("warning: the file lacks 2 idempotency entries"));
+
+    let (code, output) = save("after", &[]);
+    assert!(code == Some(1) && output.contains("would lack 2 idempotency entries"), "{output}");
+    assert_eq!(save("after", &["--allow-incomplete"]).0, Some(0));
 }

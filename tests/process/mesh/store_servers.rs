@@ -9,7 +9,7 @@ use crate::{
     support::{
         Sidecar,
         authority::{Authority, CertDir},
-        eventually,
+        backups, eventually,
         sidecar::{Directory, free_address, with},
         wait_until,
     },
@@ -35,7 +35,7 @@ async fn servers_beside_different_services_return_after_a_new_disk_and_after_a_r
     let config = |at: usize| -> Value {
         let join: &[&str] = if at == 0 { &[] } else { &[&gossip[0]] };
         let server = with(node(services[at], join, &gossip[at], Some(&directories[at])), fast_timeouts());
-        mtls_config(services[at], &certificates[at], "strict", server)
+        mtls_config(services[at], &certificates[at], "strict", with(server, backups::settings()))
     };
     let lose_disk =
         |at: usize| std::fs::remove_dir_all(directories[at].0.join("store")).expect("a directory");
@@ -50,7 +50,8 @@ async fn servers_beside_different_services_return_after_a_new_disk_and_after_a_r
     })
     .await;
     let backup = directories[0].0.join("backup").display().to_string();
-    let (code, _, stderr) = raft(&["snapshot", "save", &backup, "-a", &servers[0].admin().to_string()]);
+    let (code, _, stderr) =
+        raft(&["snapshot", "save", &backup, "--store-only", "-a", &servers[0].admin().to_string()]);
     assert_eq!(code, Some(0), "{stderr}");
 
     servers.truncate(2);
@@ -77,7 +78,9 @@ async fn servers_beside_different_services_return_after_a_new_disk_and_after_a_r
     let file = directories[0].0.join("outrigger.yaml");
     let base = serde_json::json!({ "version": 1, "service": { "address": "127.0.0.1:9" } });
     std::fs::write(&file, with(base, config(0)).to_string()).expect("the temp file must be writable");
-    let (code, _, stderr) = raft(&["snapshot", "restore", &backup, "-c", &file.display().to_string()]);
+    let key = backups::key_for(&backup);
+    let (code, _, stderr) =
+        raft(&["snapshot", "restore", &backup, "--recovery-key", &key, "-c", &file.display().to_string()]);
     assert_eq!(code, Some(0), "{stderr}");
     servers.push(Sidecar::start(config(0)).await);
     condition(&servers[0], "store-few-voters").await;

@@ -103,7 +103,7 @@ async fn one_command_takes_over_what_members_knew_beyond_a_backup() {
     assert_eq!(server.run(&revert).await.code, 5);
     let safe = Directory::new();
     let backup = safe.0.join("backup").display().to_string();
-    server.succeed(&["raft", "snapshot", "save", &backup]).await;
+    server.save_backup(&backup).await;
     for change in
         [&["deny", "web", "--to", "shop"][..], &["rm", "removed/shop"], &["allow", "twice", "--to", "shop"]]
     {
@@ -112,7 +112,7 @@ async fn one_command_takes_over_what_members_knew_beyond_a_backup() {
     shop.stop("TERM").await;
     server.stop("KILL").await;
     fs::remove_dir_all(server.path("")).unwrap();
-    assert!(server.succeed(&["raft", "snapshot", "restore", &backup]).await.contains("before-restore"));
+    assert!(server.succeed_restoring(&backup, &[]).await.contains("before-restore"));
     server.launch().await;
 
     // A member that was behind the backup brings back nothing that was removed before it.
@@ -149,11 +149,11 @@ async fn a_member_tells_what_it_knew_before_it_has_noticed_the_restore() {
     let (mut server, mut shop) = mesh().await;
     let safe = Directory::new();
     let backup = safe.0.join("backup").display().to_string();
-    server.succeed(&["raft", "snapshot", "save", &backup]).await;
+    server.save_backup(&backup).await;
     server.succeed(&["intentions", "deny", "web", "--to", "shop"]).await;
     shop.stop("TERM").await;
     server.stop("TERM").await;
-    server.succeed(&["raft", "snapshot", "restore", &backup, "--accept-data-loss"]).await;
+    server.succeed_restoring(&backup, &["--accept-data-loss"]).await;
     server.start().await;
     // Without this file, it takes seconds to learn the epoch.
     fs::remove_file(shop.path("mesh/founding")).unwrap();

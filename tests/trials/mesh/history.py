@@ -30,7 +30,7 @@ class World:
     def __init__(self, folder: Path, app: str, processes: contextlib.ExitStack, seed: int) -> None:
         self.folder, self.app, self.processes, self.random = folder, app, processes, random.Random(seed)
         self.expected: list[Change] = []
-        self.servers = [self.started(Joined(folder, "s1", ["init"]))]
+        self.servers = [self.started(Joined(folder, "s1", ["init", "--recovery-key", str(folder / "recovery.key")]))]
         for name in OPERATORS:
             self.run(None, self.servers[0], "operators", "add", name, self.new_token(name), "--role", "admin")
             self.expected.append((f"operators/{name}", "added", "operator/initial"))
@@ -144,7 +144,9 @@ def operators(world: World) -> Iterator[object]:
 
 def store(world: World) -> Iterator[object]:
     yield world.change(world.anywhere(), "leader", "changed", "raft", "transfer-leader")
-    yield world.change(world.servers[0], "store", "exported", "raft", "snapshot", "save", world.folder / "backup")
+    world.change(world.servers[0], "store", "exported", "raft", "snapshot", "save", world.folder / "backup")
+    world.expected.append(("store", "saved", world.expected[-1][2]))
+    yield True
     world.run("ada", world.servers[0], "kv", "put", "outrigger/events/s1", json.dumps([{"action": "removed", "key": "forged"}]))
     kill((stopped := world.servers[2]).child)
     world.change(stopped, lambda said: f"invitations/{token_id(said)}", "added", "invite", "late")
@@ -169,7 +171,8 @@ def differences(items: list[dict[str, Any]], expected: list[Change]) -> list[obj
 def check_restore(world: World, followed: Callable[[], list[dict[str, Any]]]) -> None:
     for server in world.servers:
         kill(server.child)
-    world.run("grace", first := world.servers[0], "raft", "snapshot", "restore", world.folder / "backup", "--accept-data-loss")
+    world.run("grace", first := world.servers[0], "raft", "snapshot", "restore", world.folder / "backup", "--accept-data-loss",
+              "--recovery-key", world.folder / "recovery.key")
     world.started(first)
     wait_for(lambda: followed()[-1].get("action") == "restored", "the collector gets the restore", PATIENCE_SECONDS)
     check(not differences(world.history(), [("store", "restored", "operator/grace")]), "which starts a new history", world.history())

@@ -4,6 +4,7 @@ import contextlib
 import shutil
 from collections.abc import Iterator
 
+from harness.backups import key_file
 from harness.processes import end
 from random_operations.changes import apply, has_edition, publish, until_served
 from random_operations.members import EXIT_SECONDS, Release
@@ -100,7 +101,8 @@ def restore(operator: Operator) -> None:
             for server in shop.servers:
                 server.kill()
                 wipe(operator, server, "store")
-            done = operator.run("raft", "snapshot", "restore", "-c", first.path, snapshot, at=first)
+            done = operator.run("raft", "snapshot", "restore", "-c", first.path, snapshot,
+                                "--recovery-key", key_file(shop.directory), at=first)
             operator.journal.verify(Promise.RESTORED, done.code == 0, str(done))
             first.start()
             # Only then the others, as the manual requires.

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Self
 
 from harness import testnet
+from harness.backups import RECIPIENT
 from harness.member import merged
 from harness.network_mesh import ADMIN, APP, NetworkMember, NetworkMesh
 from harness.planted import bug_environment
@@ -67,7 +68,7 @@ class JoinedMember(NetworkMember):
         self.token = mesh.directory / "operator.token"
 
     def configuration(self) -> Config:
-        return {"workers": 1} | ({"store": STORE_TIMES} if self.is_server else {})
+        return {"workers": 1} | ({"store": STORE_TIMES | {"backup_recipients": [RECIPIENT]}} if self.is_server else {})
 
     def environment(self) -> dict[str, str]:
         settings = json.dumps(merged(self.configuration(), self.settings))

@@ -31,7 +31,7 @@ READS = ["/", "/livez", "/livez?verbose", "/readyz", "/readyz?verbose", "/v1/sta
          "/v1/state/sidecars?wait=20s", "/v1/canaries", "/v1/rollouts", "/v1/certificates", "/v1/members", "/v1/keyring",
          "/v1/kv?prefix=trial/", "/v1/raft", "/v1/raft/members", "/v1/log"]
 # Responses that are no JSON.
-OTHER_FORMATS = ["/metrics", "/v1/raft/snapshot"]
+OTHER_FORMATS = ["/metrics"]
 # What happened to the demo by chance decides whether these are null, or have items.
 BY_CHANCE = re.compile(r"\.(conditions|accusers|reason|since|round_trip_seconds|waits|effect|calls|failure)\b")
 # So it is with all lists in these.
@@ -202,6 +202,9 @@ def record(program: Path) -> tuple[dict[str, Exchange], Any]:
         session.send("GET", "/v1/operators")
         # No sidecar of the demo runs the authority.
         session.send("POST", "/v1/operators", {"end": "initial"}, expect=409)
+        # The demo has no recovery key, without which only the last release hands out a backup.
+        if program != last_release():
+            session.send("GET", "/v1/raft/snapshot", expect=409)
         return session.exchanges, session.peek("pay-1", OPENAPI)
 
 

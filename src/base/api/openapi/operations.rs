@@ -160,9 +160,12 @@ fn store() -> Vec<Operation> {
         order("/v1/raft/add", "Add the server `node` as a learner"),
         order("/v1/raft/remove", "Remove the server `node` permanently"),
         order("/v1/raft/transfer-leader", "Transfer the leadership to `node`, or to any other voter"),
-        get("/v1/raft/snapshot", "Download a backup")
-            .parameters(&[STALE])
-            .returns_other("application/octet-stream"),
+        get(
+            "/v1/raft/snapshot",
+            "Download a backup of the store, encrypted with age; 409 without a recovery key",
+        )
+        .parameters(&[STALE, RECIPIENT])
+        .returns_other("application/octet-stream"),
     ]
 }
 

@@ -183,6 +183,12 @@ pub(super) const SESSION: Parameter = Parameter::new(
 );
 pub(super) const STALE: Parameter =
     Parameter::new("query", "stale", "boolean", "Reads this server's replica, without asking the leader.");
+pub(super) const RECIPIENT: Parameter = Parameter::new(
+    "query",
+    "recipient",
+    "string",
+    "Encrypts for this public key instead of the recovery keys, so that `outrigger raft snapshot save` can add the files of the server.",
+);
 pub(super) const BY: Parameter =
     Parameter::new("query", "by", "string", "A row for each `service` (default), `route` or `instance`.")
         .accepts(Values::Words(&["service", "route", "instance"]));

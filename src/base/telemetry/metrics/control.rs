@@ -24,6 +24,8 @@ families! {
         "Number of objects with this condition in `outrigger status`; severity is error, warning or note";
     EXPIRING: Gauge = "outrigger_expiring_timestamp_seconds",
         "Unix time of the first end among the things of this kind of which `outrigger status` warns; 0 or missing if there are none";
+    LAST_BACKUP: Gauge = "outrigger_backup_last_success_timestamp_seconds",
+        "On a server: Unix time of the last backup of the mesh that succeeded; 0 if the history has none";
     MISSING_SERVICES: Gauge = "outrigger_missing_services",
         "Services that the application calls by name, and of which the mesh knows no instance, not even a stopped one";
     DNS_LOOKUPS: Counter = "outrigger_dns_lookups_total", "DNS lookups of service names, by result.";
@@ -164,6 +166,11 @@ impl ConditionMetrics {
     /// Sets the first `end`, in seconds since 1970, among the things of this `kind` that have a warning.
     pub fn set_expiring(&self, kind: &'static str, end: Option<u64>) {
         self.0.gauge(&EXPIRING, &[("kind", kind)]).set(end.unwrap_or(0) as f64);
+    }
+
+    /// Sets the time of the last backup that succeeded, in seconds since 1970.
+    pub fn set_last_backup(&self, at: Option<u64>) {
+        self.0.gauge(&LAST_BACKUP, &[]).set(at.unwrap_or(0) as f64);
     }
 
     /// Sets the number of called services that the mesh does not know.

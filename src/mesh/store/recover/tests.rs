@@ -77,6 +77,7 @@ impl Server {
                 strict_servers: false,
                 wait_for_rules: true,
                 backup_recipients: Vec::new(),
+                backup_interval: None,
             },
         });
         let service = service.await.unwrap();

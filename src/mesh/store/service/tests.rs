@@ -44,6 +44,7 @@ fn params(mode: StoreMode, expect: usize, allow: &[Writer]) -> Params {
         strict_servers: false,
         wait_for_rules: true,
         backup_recipients: Vec::new(),
+        backup_interval: None,
     }
 }
 

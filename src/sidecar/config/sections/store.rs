@@ -13,8 +13,8 @@ use super::{
 };
 use crate::{
     codec::{
-        ADDRESS, Codec, Count, DURATION, DurationRange, FLAG, Optional, OptionalList, Plain, Words, at_least,
-        text,
+        ADDRESS, Codec, Count, DURATION, DurationRange, FLAG, LIMIT, Optional, OptionalList, Plain, Words,
+        at_least, text,
     },
     codes, defaults,
     fields::{Fields, each, named_entries},
@@ -25,6 +25,7 @@ use crate::{
     tree::{Content, Entry, Node},
     value,
 };
+use outrigger_backup::{Recipient, RecipientError, Recipients};
 use outrigger_membership::{self as membership};
 use outrigger_store_core::{
     area::Area,
@@ -48,7 +49,7 @@ const REPLICAS: Count = Count(1..=7);
 const TIMEOUTS: RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_secs(3);
 
 /// Keys that only apply to the embedded store.
-const EMBEDDED_ONLY_KEYS: [&str; 11] = [
+const EMBEDDED_ONLY_KEYS: [&str; 12] = [
     "mode",
     "strict_servers",
     "bind",
@@ -60,6 +61,7 @@ const EMBEDDED_ONLY_KEYS: [&str; 11] = [
     "election_timeout",
     "keyspaces",
     "backup_recipients",
+    "backup_interval",
 ];
 
 keys! {
@@ -86,6 +88,7 @@ keys! {
         "wait_for_rules" => wait_for_rules: FLAG,
         "backup_recipients" => backup_recipients: OptionalList("public keys", text(recipient));
             aliases ["recipients", "recovery_key"],
+        "backup_interval" => backup_interval: LIMIT,
     }
     rest { backend: _, data_dir: _, timing: _, thresholds: _, keys: _ }
     check |_, fields, report| {
@@ -126,6 +129,7 @@ pub(crate) fn read(
         strict_servers: false,
         wait_for_rules: true,
         backup_recipients: Vec::new(),
+        backup_interval: Some(defaults::STORE_BACKUP_INTERVAL),
     };
     // With keys of both backends the file must choose: a wrong guess would leave the data behind.
     let implies_etcd =
@@ -151,6 +155,12 @@ pub(crate) fn read(
         error(codes::MISSING_KEY, fields.span_of("strict_servers"), "`strict_servers` needs `servers`")
             .label("no other sidecar would count as a server")
             .help("list the services of all servers, as in `servers: [keep]`")
+            .add_to(report);
+    }
+    if let Err(problem @ RecipientError::Mixed) = Recipients::parse(&store.backup_recipients) {
+        error(codes::CHOICE, fields.span_of("backup_recipients"), "no backup can be encrypted for this list")
+            .label(problem.to_string())
+            .help("list only keys that begin with `age1pq1`, or only others")
             .add_to(report);
     }
     bound.push(BindAddress { name: "store.bind", address: store.bind, span: fields.span_of("bind") });
@@ -333,15 +343,17 @@ fn older_key(node: &Node, report: &mut Report) -> Option<Option<StoreKey>> {
 /// Reads the form of an age recipient; the command that encrypts verifies its checksum. The text may be a secret key, so the
 /// error does not quote it.
 fn recipient(node: &Node, report: &mut Report) -> Option<String> {
-    const BECH32: &str = "qpzry9x8gf2tvdw0s3jn54khce6mua7l";
     let scalar = value::text_scalar(node, "a public key", "age1ql3z7h…", report)?;
-    let is_key = |key: &str| key.len() == 58 && key.chars().all(|digit| BECH32.contains(digit));
-    if scalar.text.strip_prefix("age1").is_some_and(is_key) && !scalar.secret {
-        return Some(scalar.text.as_str().to_owned());
-    }
-    error(codes::MALFORMED, node.span, "a recipient of backups is not written as a public key of age")
-        .label("expected `age1` and 58 characters, without `${…}`")
-        .help("`age-keygen -y FILE` prints the public key; never put the secret key on a server")
+    let problem = match scalar.text.parse::<Recipient>() {
+        // `raft snapshot save` reads the list from the admin API, which masks such values.
+        Ok(_) if scalar.secret => "write it without `${…}`; it is no secret".to_owned(),
+        Ok(_) => return Some(scalar.text.as_str().to_owned()),
+        Err(problem) => problem.to_string(),
+    };
+
+    error(codes::MALFORMED, node.span, "no backup can be encrypted for this recipient")
+        .label(problem)
+        .help("`age-keygen -y FILE` prints the public half of a recovery key")
         .fail(report)
 }
 

@@ -479,6 +479,13 @@ catalogue! {
         /// Less than 20 % of the space for quorum keyspaces is left.
         KeyspacesLow = "keyspaces-low", Warning, [], Logged, "",
             "delete unneeded keys, write fewer short-lived ones, or add servers";
+        /// On a server: the last attempt to [back up the mesh](store-recovery.md#when-backups-stop) has failed.
+        BackupFailed = "backup-failed", Warning, [], Logged, "the last backup has failed: ",
+            "remove the cause, and run the backup job or `outrigger raft snapshot save FILE` again";
+        /// On a server: the last backup, or a restore, is older than one and a half times `store.backup_interval`.
+        BackupOverdue = "backup-overdue", Warning, [], Logged, "",
+            "run the backup job by hand, and read its output; if backups are rarer on purpose, set `store.backup_interval` on the \
+             servers";
     }
     "Clues" {
         /// Some calls of the application are harmed, however few.

@@ -1,5 +1,6 @@
 //! Turns observations into findings. A detector looks at its own observations only; `explains` knows what follows from what.
 
+mod backups;
 mod calls;
 mod capture;
 mod mesh;
@@ -22,6 +23,7 @@ pub(super) fn at_sidecar(seen: &Observations) -> Vec<Finding<'_>> {
     sidecar::detect(&mut found);
     capture::detect(&mut found);
     mesh::detect(&mut found);
+    backups::detect(&mut found);
     calls::detect(&mut found);
     settings::detect(&mut found);
     reported(&mut found);

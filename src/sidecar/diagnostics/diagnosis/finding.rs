@@ -83,6 +83,8 @@ pub(crate) enum Fact<'a> {
     FewVoters(&'a Store),
     ExternalStore(&'a str),
     Quota(&'a QuotaUse),
+    /// When it succeeded; `None` if none has since the store was restored.
+    LastBackup(Option<Time>),
     Keyspaces(&'a Keyspaces),
     Refusal(&'a Application),
     Trouble(Option<&'a Endpoint>, Trouble),

@@ -67,6 +67,8 @@ observed! {
         certificates: Certificates,
         mesh: Mesh,
         store: Option<Store>,
+        /// Only on a server that expects backups.
+        backups: Option<Backups>,
         calls: Vec<Call>,
         failures: Vec<Failures>,
         connections: Vec<ConnectionCounts>,
@@ -257,6 +259,15 @@ observed! {
         stores: Vec<(u64, Vec<String>)>,
         warnings: Warnings,
         keyspaces: Keyspaces,
+    }
+
+    /// What the history says about the backups of the mesh.
+    struct Backups {
+        interval_seconds: u64,
+        saved: Option<Time>,
+        restored: Option<Time>,
+        /// Of the last attempt.
+        failure: Option<Error>,
     }
 
     struct Keyspaces {

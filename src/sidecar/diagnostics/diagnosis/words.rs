@@ -109,6 +109,8 @@ fn text(finding: &Finding<'_>, view: View) -> String {
                 clock.describe()
             )
         }
+        Fact::LastBackup(Some(saved)) => format!("the last backup of the mesh is from {}", time(saved)),
+        Fact::LastBackup(None) => "the mesh has had no backup since its store was restored".into(),
         Fact::UnusableFiles(error) => format!("the files of `{subject}` cannot be used: {error}"),
         Fact::EndsAt(end) => format!("{lead}; it {}", expiry(finding, end)),
         Fact::ShutOut => {

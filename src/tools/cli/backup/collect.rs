@@ -10,24 +10,29 @@ use std::{
 };
 
 use super::{
-    encryption::ENCRYPTED,
     format::{
         ANY_VERSION, CONFIGURATION, Content, ENVIRONMENT, Entry, OPERATOR_TOKEN, Root, ServerFiles, is_name,
         locate,
     },
     owner::{Owner, user_name},
 };
+use outrigger_backup::ENCRYPTED;
 use outrigger_config::{self as config, Config, Environment, FileSource, ProcessEnvironment};
 use outrigger_console::{input::read_bounded, layout::Layout};
 use outrigger_identity::IdentitySource;
 use outrigger_membership as membership;
 use outrigger_rt::files::NO_FOLLOW;
+use outrigger_store::StoreMode;
 
 /// The files of a server.
 pub(crate) struct Collected {
     pub(crate) server: ServerFiles,
-    /// What it may need, but a backup cannot hold.
-    pub(crate) omitted: BTreeSet<PathBuf>,
+    /// What the server needs, but a backup cannot hold.
+    pub(crate) missing: BTreeSet<PathBuf>,
+    /// Other things in its directories that a backup cannot hold, such as the leftovers of an editor.
+    pub(crate) skipped: BTreeSet<PathBuf>,
+    /// Its `store.data_dir`.
+    pub(crate) store_directory: PathBuf,
 }
 
 /// Why there are no files for a backup.
@@ -83,7 +88,22 @@ pub(crate) fn collect(layout: &Layout, id: u64) -> Result<Collected, CollectErro
         gid: owner.gid,
         entries: reader.entries.into_values().collect(),
     };
-    Ok(Collected { server, omitted: reader.omitted })
+
+    let is_needed =
+        |path: &PathBuf| needed.iter().any(|needed| needed.starts_with(path) || path.starts_with(needed));
+    let (missing, skipped) = reader.omitted.into_iter().partition(is_needed);
+    Ok(Collected { server, missing, skipped, store_directory: store_dir.to_owned() })
+}
+
+/// Returns the `store.data_dir` of the server in `layout`, if there is one that this user can see. Blocks.
+pub(crate) fn store_directory(layout: &Layout) -> Option<PathBuf> {
+    let text = FileSource::new(layout.file()).read().ok()?;
+    let directory = match config::load(&text, &ProcessEnvironment) {
+        Ok((config, _)) => config.store.filter(|store| store.mode == StoreMode::Server)?.data_dir?,
+        // That may be the very failure that is to be recorded. `init` and `join` choose this place.
+        Err(_) => layout.state.join("store"),
+    };
+    directory.is_dir().then_some(directory)
 }
 
 /// The usual files of a server, and those that its configuration names for certificates.

@@ -1,8 +1,7 @@
-//! The files of a server in a backup: their format and encryption, how they are collected, and how they are put back. The commands are in
+//! The files of a server in a backup: their format, how they are collected, and how they are put back. The commands are in
 //! `raft/snapshot`, and the store has a format of its own.
 
 mod collect;
-mod encryption;
 mod format;
 mod owner;
 mod relocate;
@@ -11,8 +10,9 @@ mod tests;
 mod unpack;
 
 pub use self::format::{Content, Entry, FormatError, Root, ServerFiles, join, split};
+pub use outrigger_backup::{Recipients, RecoveryKey};
+
 pub(crate) use self::{
-    collect::{CollectError, Collected, collect},
-    encryption::{ENCRYPTED, Recipients, RecoveryKey},
+    collect::{CollectError, Collected, collect, store_directory},
     unpack::Unpacked,
 };

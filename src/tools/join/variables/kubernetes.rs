@@ -114,6 +114,11 @@ impl Pod {
         self.machine.layout().file()
     }
 
+    /// What [`Self::prepare`] is going to write, as far as that is known without a server.
+    pub(super) fn draft(&self) -> String {
+        crate::draft::text(&self.machine)
+    }
+
     /// Writes the configuration. Without state, first waits until the pod is a member, without a time limit.
     pub(super) fn prepare(&self) -> Result<(), Failure> {
         let mut settings = match &self.server {

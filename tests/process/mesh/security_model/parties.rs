@@ -102,6 +102,7 @@ impl Mesh {
         let keyspace = "  mode: server\n  keyspaces: { fast: { level: quorum, replicas: 1 } }\n";
         server.edit(|text| text.replace("  mode: server\n", keyspace));
         server.start().await;
+        server.use_recovery_key().await;
         // What the servers of a cluster write. From then on, a service with a dot is the account of a namespace.
         server.succeed(&["kv", "put", "outrigger/servers/mesh-server", ""]).await;
         server.succeed(&["kv", "put", "outrigger/kubernetes/services/default/kubernetes", "{}"]).await;

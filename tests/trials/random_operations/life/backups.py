@@ -2,6 +2,7 @@
 
 import shutil
 
+from harness.backups import key_file
 from random_operations.life import joining
 from random_operations.life.machine import Machine
 from random_operations.life.promises import Promise
@@ -32,10 +33,11 @@ def restore_one_server(world: World) -> Machine:
     shutil.rmtree(server.disk)
     server.disk.mkdir(0o700)
     world.model.restore(backup)
-    done = world.run(server, "raft", "snapshot", "restore", backup.snapshot)
+    restore = ("raft", "snapshot", "restore", backup.snapshot, "--recovery-key", key_file(world.directory))
+    done = world.run(server, *restore)
     # The backup cannot know that a server which still runs was removed since.
     if "other servers still run" in str(done):
-        done = world.run(server, "raft", "snapshot", "restore", backup.snapshot, "--accept-data-loss")
+        done = world.run(server, *restore, "--accept-data-loss")
     world.journal.verify(Promise.STEERS, done.code == 0, str(done))
     world.switch_on(server)
     return server

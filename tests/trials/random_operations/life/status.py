@@ -58,10 +58,13 @@ def until_no_problems(world: World) -> None:
 
 
 def is_clear(world: World, found: Diagnosis) -> bool:
-    """Two problems stay true after a recovery: a removed server has the key of the root, and a revoked machine is locked out."""
+    """Three problems stay true after a recovery: a removed server has the key of the root, a revoked machine is locked out, and
+    no job has repeated the backup while the clocks jumped ahead."""
     model = world.model
 
     def is_true(cause: dict[str, Any]) -> bool:
+        if cause["condition"] == "backup-overdue":
+            return model.backup is not None
         if cause["condition"] == "root-exposed":
             return model.was_restored or any(machine.is_server for machine in model.banned)
         if cause["condition"] in ("member-absent", "member-silent", "certificate-invalid"):

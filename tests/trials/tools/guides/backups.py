@@ -5,10 +5,12 @@ import base64
 import dataclasses
 import json
 import os
+import re
 import shutil
 from pathlib import Path
 
 from harness.checks import check, wait_for
+from harness.needs import not_tried
 from harness.trial import Trial
 from tools.guides.reader import Reader, commands, install
 from tools.joining.machines import LIMIT, Machine
@@ -56,6 +58,23 @@ def check_second_recipient(desk: Machine, server: Machine) -> None:
     check(True, "a server that has joined encrypts too, and each of two keys opens its backup")
 
 
+def check_post_quantum(desk: Machine, server: Machine) -> None:
+    if desk.tries("age-keygen -pq -o quantum.key").returncode != 0:
+        not_tried("age-pq", "this `age-keygen` makes no post-quantum keys")
+        return
+    quantum, classic = desk.run("age-keygen -y quantum.key"), server.config.read_text()
+
+    server.edit("backup_recipients: [", f"backup_recipients: [{quantum}, ")
+    mixed = server.tries("outrigger check")
+    check(mixed.returncode == 3 and "post-quantum" in mixed.stdout, "a list with both kinds of key is refused", mixed)
+
+    server.config.write_text(re.sub(r"backup_recipients: .*", f"backup_recipients: [{quantum}]", classic))
+    server.until(f"rm -f third; outrigger raft snapshot save {server.folder}/third 2>&1 | grep 'encrypted for 1 recovery key'")
+    desk.run(f"age --decrypt --identity quantum.key {server.folder}/third | head -1 | grep 'outrigger backup'")
+    check("s2, with" in desk.run(f"outrigger raft snapshot inspect {server.folder}/third --recovery-key quantum.key"),
+          "a post-quantum key opens a whole backup, with age and with Outrigger")
+
+
 def restore(reader: Reader) -> None:
     new, web = reader.machines["new-1"], reader.machines["web"]
     for _, _, block in section(PAGE, "Restore a backup"):
@@ -87,6 +106,7 @@ def backups() -> None:
         check_file(new, backup)
         shutil.copy(s1.etc / "outrigger/operator.token", s2.etc / "outrigger")
         check_second_recipient(new, s2)
+        check_post_quantum(new, s2)
         s1.run("outrigger intentions deny web --to shop")
         check(web.call("shop") == 403, "after the backup, web is denied")
         os.link(backup, new.folder / "backup.age")

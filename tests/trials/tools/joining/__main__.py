@@ -165,7 +165,7 @@ def restored(a: Machine, b: Machine) -> None:
     wait_for(lambda: a.tries("grep 'had_store.:true' /var/lib/outrigger/mesh/members").returncode == 0, "it remembers", LIMIT)
     a.run("tar -C / --exclude=var/lib/outrigger/store -czf backup.tar.gz etc/outrigger var/lib/outrigger")
     b.set_up(a.run("outrigger invite web"))
-    a.run("outrigger raft snapshot save --store-only store.snapshot")
+    a.run("outrigger raft snapshot new-key recovery.key && outrigger raft snapshot save --store-only store.snapshot")
     first = a.document("raft status")["store"]
     for machine in (a, b):
         machine.kill()
@@ -175,10 +175,11 @@ def restored(a: Machine, b: Machine) -> None:
     check(not a.document("raft status").get("store"), "and founds no second store")
     b.start()
     wait_for(lambda: "members belong to" in a.tries("outrigger status").stdout, "it knows of the store from its client", LIMIT)
-    check(a.tries("outrigger raft snapshot restore store.snapshot").returncode == 7, "a running sidecar is not restored")
+    restore = "outrigger raft snapshot restore store.snapshot --recovery-key recovery.key"
+    check(a.tries(restore).returncode == 7, "a running sidecar is not restored")
     for machine in (a, b):
         machine.kill()
-    a.run("outrigger raft snapshot restore store.snapshot")
+    a.run(restore)
     for machine in (a, b):
         machine.start()
     wait_for(lambda: b.call("shop") == 200, "the rule is back", LIMIT)

@@ -323,7 +323,7 @@ def backup() -> None:
     site.shop()
     on_server("kv put before 1")
     follow(*blocks(BACKUP, "Back up"))
-    check((desk() / "outrigger.backup").stat().st_mode & 0o077 == 0, "only its owner can read the backup")
+    check((desk() / "outrigger.backup").read_bytes().startswith(b"age-encryption.org/"), "the backup is encrypted")
     execute(f"{SERVERS}/outrigger-0", "rm", "/var/lib/outrigger/operator.token")
     follow(*blocks(BACKUP, "What can go wrong"))
     check(all(on_server(words).returncode == 0 for words in ("kv put after 1", "raft snapshot save /var/lib/outrigger/later")),
@@ -373,6 +373,20 @@ def gitops() -> None:
         empty_cluster()
 
 
+def refused_upgrade() -> None:
+    """The last release takes a mistyped recipient of backups, and this one does not."""
+    def servers() -> list[str]:
+        return [one["metadata"]["uid"] for one in pods(SERVERS) if one["metadata"]["name"].removeprefix("outrigger-").isdigit()]
+
+    before = servers()
+    command = blocks(INSTALL, "Upgrade")[0].splitlines()[0].replace("TAG", images.SIDECAR.split(":")[1])
+    mistyped = f"servers.settings.store.backup_recipients={{age1{'q' * 58}}}"
+    done = attempt("env", f"--chdir={desk()}", *command.split(), "--set", mistyped)
+    check(done.returncode != 0 and "mistyped" in done.stdout + done.stderr and servers() == before,
+          "an upgrade with settings that the new release rejects restarts no server", done)
+    kubectl(f"delete jobs -n {SERVERS} --all --cascade=foreground")
+
+
 def upgrade() -> None:
     empty_cluster()
     old = Path(tempfile.mkdtemp(dir=site.folder()))
@@ -388,6 +402,7 @@ def upgrade() -> None:
     ready("prod", count=4)
     expect("prod/client", "http://web/", "200 api/", "the last release serves")
     check(set(sidecar_images("prod")) == {f"outrigger:{LAST}"}, "  in all pods", sidecar_images("prod"))
+    refused_upgrade()
     with no_request_fails(f"the upgrade from {LAST}", "prod/client", "http://web/"):
         follow(blocks(INSTALL, "Upgrade")[0].replace("TAG", images.SIDECAR.split(":")[1]))
         old_pods_are_gone("prod")

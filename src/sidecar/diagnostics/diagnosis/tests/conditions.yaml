@@ -655,6 +655,28 @@ a delay that a route injects is named with its route, and explains the timeouts:
   is: warning calls-delayed | so calls-timed-out | so service-failing
   says: [the route `slow` injects faults, a delay of 7s]
 
+a backup that has failed is reported with its cause, also if it was the first:
+  seen: { backups: { interval_seconds: 86400, failure: { text: there is no recovery key } } }
+  is: warning backup-failed
+  says: [there is no recovery key]
+
+a backup that is late by more than half an interval is overdue:
+  seen: { backups: { interval_seconds: 100, saved: 849 } }
+  is: warning backup-overdue
+
+a backup that is a little late is not:
+  seen: { backups: { interval_seconds: 100, saved: 850 } }
+  is: ""
+
+a restored mesh needs its backup job again:
+  seen: { backups: { interval_seconds: 100, restored: 1 } }
+  is: warning backup-overdue
+  says: [since its store was restored]
+
+a mesh that has never tried a backup gets no warning:
+  seen: { backups: { interval_seconds: 100 } }
+  is: ""
+
 a delay of few requests is a note:
   seen:
     calls: [{ service: pay, endpoint_count: 1, traffic: { requests: { total: 400 } } }]

@@ -32,6 +32,7 @@ use outrigger_net::capture::report::Report;
 use outrigger_process::{records::RecordState, state::Running};
 use outrigger_rt::{Phase, clock};
 use outrigger_snapshot::MeshSnapshot;
+use outrigger_store::StoreMode;
 use outrigger_types::Mono;
 
 /// The sidecar at one moment.
@@ -39,6 +40,7 @@ pub(super) struct Collector<'a> {
     parts: &'a Parts,
     ports: Option<&'a PortChecks>,
     history: &'a History,
+    backups: outrigger_store::backups::Backups,
     running: Running,
     snapshot: Arc<MeshSnapshot>,
     view: Arc<MembershipView>,
@@ -56,6 +58,7 @@ impl<'a> Collector<'a> {
             parts,
             ports: conditions.ports.as_deref(),
             history,
+            backups: conditions.backups.borrow().clone(),
             running: parts.state.running(),
             snapshot: parts.cell.load(),
             view: parts.view(),
@@ -78,6 +81,7 @@ impl<'a> Collector<'a> {
         Observations {
             at: unix(clock::wall()),
             store: self.store(store_status.as_ref()),
+            backups: self.backups(),
             member: MemberStatus {
                 node: self.running.bundle.node().to_string(),
                 service: service.to_string(),
@@ -233,6 +237,23 @@ impl<'a> Collector<'a> {
             renewal: identity.problem.last().map(|(since, text)| error("", &text, Some(since))),
             ..seen
         }
+    }
+
+    fn backups(&self) -> Option<Backups> {
+        let params = self.running.bundle.store.as_ref().filter(|store| store.mode == StoreMode::Server)?;
+        let seconds = |ms: u64| ms / 1000;
+        let failure = self.backups.failure.as_ref().map(|(at_ms, reason)| Error {
+            subject: String::new(),
+            text: reason.clone(),
+            since: Some(seconds(*at_ms)),
+        });
+
+        Some(Backups {
+            interval_seconds: params.backup_interval?.as_secs(),
+            saved: self.backups.saved_ms.map(seconds),
+            restored: self.backups.restored_ms.map(seconds),
+            failure,
+        })
     }
 
     fn is_within(&self, time: Mono, age: Duration) -> bool {

@@ -4,6 +4,7 @@
 mod addresses;
 mod application;
 mod backlog;
+mod backups;
 mod bypass;
 mod capture;
 mod collect;
@@ -56,7 +57,7 @@ use outrigger_net::{
 use outrigger_process::state::{Process, ProcessState, Running};
 use outrigger_rt::{Phase, clock, run_blocking};
 use outrigger_snapshot::SnapshotCell;
-use outrigger_store::{Replicated as _, Store};
+use outrigger_store::{Replicated as _, Store, backups::Backups};
 use outrigger_telemetry::metrics::ConditionMetrics;
 use outrigger_types::{Direction, Mono};
 
@@ -99,6 +100,7 @@ pub struct Conditions {
     /// `None` without a mesh.
     pub(crate) ports: Option<Arc<PortChecks>>,
     capture: Arc<CaptureTests>,
+    backups: tokio::sync::watch::Receiver<Backups>,
     history: Mutex<History>,
 }
 
@@ -146,7 +148,9 @@ impl Conditions {
             PortChecks::start(mesh, Arc::clone(&parts.cell), move || own.lacks_servers(), process)
         });
         let capture = CaptureTests::start(&parts, process);
-        let conditions = Arc::new(Self { parts, metrics, ports, capture, history: Mutex::default() });
+        let backups = backups::follow(&parts, process);
+        let conditions =
+            Arc::new(Self { parts, metrics, ports, capture, backups, history: Mutex::default() });
         process.spawn_until(Phase::Draining, "conditions", Arc::clone(&conditions).run());
         conditions
     }

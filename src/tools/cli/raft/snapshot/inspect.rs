@@ -8,7 +8,8 @@ use std::{
 
 use serde::Serialize;
 
-use crate::backup::{self, Content, ENCRYPTED, Entry, RecoveryKey, ServerFiles};
+use crate::backup::{self, Content, Entry, ServerFiles};
+use outrigger_backup::{ARMORED, ENCRYPTED, RecoveryKey};
 use outrigger_console::{
     exit,
     failure::{Failure, context},
@@ -36,7 +37,7 @@ pub(crate) struct InspectArgs {
 pub(super) struct BackupArgs {
     /// Backup file, or `-` for standard input
     file: PathBuf,
-    /// File with the key for an encrypted backup, from `init --recovery-key` or `age-keygen`
+    /// File with the key for an encrypted backup, from `raft snapshot new-key`, `init --recovery-key` or `age-keygen`
     #[arg(long, value_name = "FILE")]
     recovery_key: Option<PathBuf>,
 }
@@ -112,16 +113,20 @@ impl Backup {
 /// Returns the content of the backup `file`, which has `bytes`.
 fn decrypted(bytes: Vec<u8>, file: &Path, key_file: Option<&Path>) -> Result<Vec<u8>, Failure> {
     let name = file.display();
-    match (bytes.starts_with(ENCRYPTED), key_file) {
+    match (bytes.starts_with(ENCRYPTED) || bytes.starts_with(ARMORED), key_file) {
         (true, Some(key_file)) => {
             let what = format!("cannot use {}", key_file.display());
-            let text = secrets::read(key_file, MAX_KEY_FILE).map_err(context(&what))?;
+            let text = secrets::read(key_file, MAX_KEY_FILE).map_err(|error| {
+                context(&what)(error).with_hint(
+                    "if the key is itself encrypted, pass the output of `age --decrypt FILE` instead",
+                )
+            })?;
             RecoveryKey::parse(&text).map_err(context(&what))?.decrypt(&bytes).map_err(context(name))
         }
         (true, None) => {
             let error = format!("nothing was changed: {name} is encrypted, and the recovery key is missing");
             Err(Failure::new(exit::USAGE, error).with_hint(
-                "add --recovery-key FILE, with the file from `outrigger init --recovery-key` or `age-keygen`",
+                "add --recovery-key FILE, with the file from `raft snapshot new-key`, `init --recovery-key` or `age-keygen`",
             ))
         }
         (false, Some(_)) => {

@@ -9,7 +9,9 @@ use outrigger_console::failure::Failure;
 /// Back up a server and the store in one file, and restore them
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum SnapshotCommand {
-    /// Save the store and the files of this server, with all keys, in one file; encrypted if the mesh has a recovery key
+    /// Create the recovery key for which the backups of this server are encrypted
+    NewKey(outrigger_join::NewKeyArgs),
+    /// Save the store and the files of this server, with all keys, in one encrypted file
     Save(save::SaveArgs),
     /// Show the contents of a backup
     Inspect(inspect::InspectArgs),
@@ -19,6 +21,7 @@ pub(crate) enum SnapshotCommand {
 
 pub(super) fn snapshot(command: &SnapshotCommand) -> Result<(), Failure> {
     match command {
+        SnapshotCommand::NewKey(args) => outrigger_join::new_key(args),
         SnapshotCommand::Save(args) => save::save(args),
         SnapshotCommand::Inspect(args) => inspect::inspect(args),
         SnapshotCommand::Restore(args) => restore::restore(args),
