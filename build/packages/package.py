@@ -150,6 +150,8 @@ class Release:
         files |= {f"lib/systemd/system/{unit}": self.manual[f"examples/systemd/{unit}"] for unit in UNITS}
         glibc = max(map(int, re.findall(rb"GLIBC_2\.(\d+)", run("readelf", "--version-info", binary))))
         control = read(ROOT / "build/packages/debian") | {"md5sums": checksums("md5", files)}
+        # For preinst, which runs before the files are unpacked.
+        control["outrigger.new"] = files["usr/bin/outrigger"]
         control["control"] = control["control"].decode().format(
             version=version, architecture=architecture, glibc=f"2.{glibc}",
             maintainer=self.given.maintainer, kibibytes=sum(map(len, files.values())) // 1024).encode()

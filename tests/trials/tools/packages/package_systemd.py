@@ -133,9 +133,38 @@ def check_reload(web: Machine) -> None:
                 "systemctl reload outrigger")
         check(wait_for(lambda: web.call("tea") == 418, "the new route"), "a reload applies a route")
         web.run(f"echo 'mistake: 1' >>{CONFIG}; ! systemctl reload outrigger")
-        said = web.follow("Update")
-        check("keeps running" in said and web.sidecar() == before, "with an invalid file, the old process stays", said)
+        check_refusal(web, "outrigger.service")
+        check(web.sidecar() == before, "  and the old process stays")
         web.run(f"sed -i /^mistake/d {CONFIG}")
+
+
+def check_refusal(machine: Machine, unit: str) -> None:
+    """The package of the next release must refuse because of `unit`, and leave the installed one whole."""
+    installed = "stat -c %i /usr/bin/outrigger; dpkg-query --show --showformat '${Status} ${Version}' outrigger"
+    before = machine.run(installed)
+    shutil.copy(built(f"*_{native()}.deb", NEXT_RELEASE), machine.root / "root/outrigger_.deb")
+    said = machine.run("if dpkg -i outrigger_.deb; then exit 1; fi")
+    check(f"{unit} could not start" in said and "mistake" in said and machine.run(installed) == before,
+          f"with an invalid file of {unit}, the package changes nothing", said)
+
+
+def check_variables(web: Machine) -> None:
+    """The file of the instance needs a variable that only its unit has."""
+    drop_in, variables = "/etc/systemd/system/outrigger@.service.d", "/etc/default/outrigger-cart"
+    file = "/var/lib/outrigger/instances/cart/outrigger.yaml"
+    web.run(f"mkdir {drop_in}; printf '[Service]\\nEnvironmentFile=/etc/default/outrigger-%%i\\n' >{drop_in}/variables.conf; "
+            f"echo WORKERS=1 >{variables}; echo 'workers: ${{env:WORKERS}}' >>{file}; "
+            "systemctl daemon-reload; systemctl restart outrigger@cart")
+    said = web.follow("Update")
+    check(f"{file}: ok" in said, "the package accepts a file that needs a variable of its unit", said)
+
+    web.run(f"echo 'OUTRIGGER_SETTINGS=\"mistake: 1\"' >>{variables}")
+    check_refusal(web, "outrigger@cart.service")
+
+    web.run("systemctl stop outrigger@cart")
+    said = web.follow("Update")
+    check("rejects" in said, "a stopped sidecar that the installed version rejects too does not hold the package back", said)
+    web.run(f"rm -r {drop_in}; sed -i /^workers:/d {file}; systemctl daemon-reload; systemctl start outrigger@cart")
 
 
 def check_upgrade(machine: Machine, caller: Machine) -> None:
@@ -144,7 +173,9 @@ def check_upgrade(machine: Machine, caller: Machine) -> None:
         said = machine.follow("Update", NEXT_RELEASE)
     program = machine.run("for pid in $(systemctl show --value -p MainPID outrigger 'outrigger@*'); do "
                           "readlink /proc/$pid/exe; done | sort -u")
-    check(machine.sidecar() != before and program == "/usr/bin/outrigger\n", "  which then runs the new binary", said + program)
+    left = machine.run("find /var/lib/dpkg /run/systemd/system /run -maxdepth 2 -name 'outrigger*new' -o -name 'outrigger-check*'")
+    check(not left, "  whose check leaves nothing behind", left)
+    check(machine.sidecar() != before and program == "/usr/bin/outrigger\n", "  and which then runs the new binary", said + program)
 
 
 def check_open_tunnel(shop: Machine, web: Machine) -> None:
@@ -201,6 +232,7 @@ def trial(work: Path) -> None:
         check_joining(shop, web)
         check_instance(shop, web)
         check_reload(web)
+        check_variables(web)
         for machine in (web, shop):
             check_upgrade(machine, web)
         check_open_tunnel(shop, web)
