@@ -164,6 +164,7 @@ PARTS: dict[str, list[Entry]] = {
     ],
     "upgrade": [
         quick(Lane.CLUSTERS, "upgrade"),
+        Entry(Lane.CLUSTERS, "upgrade_steps"),
         Entry(Lane.CLUSTERS, "admin_json"),
         Entry(Lane.CLUSTERS, "older_rules"),
         Entry(Lane.CLUSTERS, "older_operators"),
