@@ -821,8 +821,11 @@ admin: # The admin API, and the port for metrics and probes
   # # The names that a request may have in its Host header, in addition to localhost and `address`. Default: none.     restart
   # hosts: [admin.internal]
   metrics_address: "0.0.0.0:15020" # A second address that serves only /metrics, /livez and /readyz, without a token.     restart
-  # With `true`, `metrics_address` also serves /v1/members/targets for the service discovery of Prometheus. Everybody who reaches
-  # that address can then read the addresses, names, services and zones of all members.     restart
+  # The public addresses and networks that may read metrics there, such as `203.0.113.0/24`. Loopback, private networks and members
+  # always may. Other clients get only /livez and /readyz. In Kubernetes, the default is all addresses.     restart
+  metrics_clients: []
+  # With `true`, `metrics_address` also serves /v1/members/targets for the service discovery of Prometheus. Whoever may read the
+  # metrics can then read the addresses, names, services and zones of all members.     restart
   public_targets: false
 
 telemetry: # Logs, metrics and tracing

@@ -47,6 +47,7 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.OTHERS, "generated_pages"),
         Entry(Lane.OTHERS, "load_generators"),
         Entry(Lane.OTHERS, "messages"),
+        Entry(Lane.CLUSTERS, "nearby"),
         Entry(Lane.OTHERS, "prometheus"),
         Entry(Lane.CLUSTERS, "transparent"),
         Entry(Lane.CLUSTERS, "observe"),

@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 
+use ipnet::IpNet;
+
 use outrigger_types::{EndpointAddress, OperatorKey, Secret};
 
 /// Addresses of the admin API and the metrics listener.
@@ -29,4 +31,6 @@ pub struct Access {
     pub is_restricted: bool,
     /// Whether the metrics listener also lists the members, as targets for Prometheus.
     pub has_public_targets: bool,
+    /// Public networks that may read more than health at the metrics listener. Private networks and members always may.
+    pub metrics_clients: Vec<IpNet>,
 }

@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -119,9 +120,22 @@ impl Handle {
     /// Checks the identity of all live members that have not proved it, and returns the view. Checks that take longer than
     /// 1.5 s go on. Cancel-safe.
     pub async fn proved_view(&self) -> Arc<MembershipView> {
+        self.proved_view_of(None).await
+    }
+
+    /// Whether a live member has proved its identity from `ip`. Members that only announce this address are checked first, as in
+    /// [`Self::proved_view`]. Cancel-safe.
+    pub async fn has_member_at(&self, ip: IpAddr) -> bool {
+        let view = self.proved_view_of(Some(ip)).await;
+        view.members.iter().any(|member| member.state.is_live() && view.is_at(member, ip))
+    }
+
+    /// Like [`Self::proved_view`]. With `ip`, checks only the members whose gossip address has it.
+    async fn proved_view_of(&self, ip: Option<IpAddr>) -> Arc<MembershipView> {
         let unproved = |view: &MembershipView| -> Vec<MemberId> {
             let live = view.members.iter().filter(|member| member.state.is_live());
-            live.filter(|member| !member.is_confirmed).map(|member| member.id).collect()
+            let wanted = live.filter(|member| ip.is_none_or(|ip| member.address.ip() == ip));
+            wanted.filter(|member| !member.is_confirmed).map(|member| member.id).collect()
         };
         let asked = unproved(&self.view());
         if !asked.is_empty() {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use http::StatusCode;
+use ipnet::IpNet;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 
@@ -45,6 +46,8 @@ pub(super) struct Context {
     /// See `local_users.rs`.
     pub(super) is_restricted: bool,
     pub(super) has_public_targets: bool,
+    /// See `scrapers.rs`.
+    pub(super) metrics_clients: Vec<IpNet>,
     pub(super) granted_leases: GrantedLeases,
     pub(super) probes: Arc<Probes>,
     pub(super) metrics: AdminMetrics,
@@ -63,6 +66,7 @@ impl Context {
             tickets: Tickets::new(),
             is_restricted: access.is_restricted,
             has_public_targets: access.has_public_targets,
+            metrics_clients: access.metrics_clients,
             granted_leases: GrantedLeases::default(),
             probes,
             metrics,

@@ -20,7 +20,7 @@ use super::{
     query::parse_flag,
     raft, relay,
     response::{self, AdminResponse, Author},
-    signed,
+    scrapers, signed,
     token_auth::no_operator,
 };
 use crate::changes::ChangeRequest;
@@ -64,6 +64,9 @@ async fn route(
     request: Request<Body>,
 ) -> Result<AdminResponse, Problem> {
     guard::check_caller(&request, context.scope, caller, &context.hosts)?;
+    if context.scope == Scope::MetricsOnly && scrapers::is_stranger(context, caller).await {
+        return scrapers::answer_stranger(context, &request);
+    }
     // A browser cannot send a token for a page. The files contain no data.
     if context.scope == Scope::Full
         && !guard::is_change(request.method())

@@ -17,7 +17,7 @@ const CSRF_HEADER: HeaderName = HeaderName::from_static("x-outrigger");
 
 /// Checks `Host` and `Origin`. `hosts` are names of the listener besides its address.
 ///
-/// `Host` is not checked on the metrics listener, which has many names, no secrets and no changes, nor on a Unix
+/// `Host` is not checked on the metrics listener, which has many names and no changes, nor on a Unix
 /// socket, which no browser reaches.
 pub(super) fn check_caller<B>(
     request: &http::Request<B>,

@@ -1,7 +1,7 @@
 //! Where the features of a sidecar register their answers to the admin API. A feature cannot add a path here, or change who
 //! may use one: `endpoints.rs` has the paths, and `dispatch.rs` checks the client before it calls a handler.
 
-use std::{future::ready, pin::Pin, sync::Arc};
+use std::{future::ready, net::IpAddr, pin::Pin, sync::Arc};
 
 use bytes::Bytes;
 use http::StatusCode;
@@ -84,6 +84,8 @@ pub struct Handlers {
     pub members: Action<(), MemberList>,
     /// The members as targets for Prometheus; 404 without a mesh.
     pub scrape_targets: Action<(), ScrapeTargets>,
+    /// Whether a live member has proved its identity from this address; false without a mesh.
+    pub(crate) has_member_at: Action<IpAddr, bool>,
     /// The gossip keys, by their marks; 404 without a mesh.
     pub keyring: View<Result<GossipKeyList, Problem>>,
     /// Changes the keyrings of all members, signed with the operator's token. Continues if the client disconnects.
@@ -145,6 +147,7 @@ impl Handlers {
             cancel_drain: Action::unavailable(reason),
             members: Action::unavailable(reason),
             scrape_targets: Action::unavailable(reason),
+            has_member_at: Action::unavailable(reason),
             keyring: View::unavailable(reason),
             keyring_command: Action::unavailable(reason),
             server_ticket: Action::unavailable(reason),

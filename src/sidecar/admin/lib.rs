@@ -37,6 +37,7 @@ mod relay_messages;
 mod relayed;
 mod reload;
 pub mod response;
+mod scrapers;
 mod server;
 mod signed;
 mod targets;

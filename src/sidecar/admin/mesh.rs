@@ -25,6 +25,10 @@ pub fn register_mesh(handlers: &mut Handlers, mesh: Option<Handle>, state: Arc<P
             Ok(scrape_targets(&view, state.running().absent_targets.as_deref()))
         }
     });
+    handlers.has_member_at.register(mesh, |mesh, ip| async move {
+        let Some(mesh) = Option::as_ref(&mesh) else { return Ok(false) };
+        Ok(mesh.has_member_at(ip).await)
+    });
     handlers.keyring.register(mesh, |mesh| Ok(key_list(&require_mesh(mesh.as_ref())?.keys())));
     handlers.keyring_command.register(mesh, |mesh, (command, token)| async move {
         let mesh = require_mesh(Option::as_ref(&mesh))?;

@@ -1,8 +1,12 @@
 //! `admin`: addresses of the admin API and the metrics, and access control.
 
+use std::net::IpAddr;
+
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+
 use super::listeners::{BindAddress, OPTIONAL_ADDRESS};
 use crate::{
-    codec::{FLAG, OptionalList, Plain, text},
+    codec::{FLAG, List, OptionalList, Plain, text},
     codes, defaults,
     fields::Fields,
     form,
@@ -28,6 +32,8 @@ keys! {
         "restricted" in all.access.is_restricted: FLAG,
         "hosts" in all.access.hosts: OptionalList("host names", text(form::host)); aliases ["allowed_hosts"],
         "metrics_address" => metrics_address: OPTIONAL_ADDRESS; aliases ["prometheus_address"],
+        "metrics_clients" in all.access.metrics_clients: List("addresses and networks", text(network));
+            aliases ["scrapers"],
         "public_targets" in all.access.has_public_targets: FLAG,
     }
     rest { access: _ }
@@ -42,6 +48,11 @@ pub(crate) fn read(root: &Fields<'_>, bound: &mut Vec<BindAddress>, report: &mut
         access: Access { is_restricted: true, ..Access::default() },
         metrics_address: Some(defaults::METRICS),
     };
+    if is_pod(root) {
+        // Clusters give public addresses to their pods, too, and a NetworkPolicy says who reaches them.
+        params.access.metrics_clients = vec![Ipv4Net::default().into(), Ipv6Net::default().into()];
+    }
+
     let fields = root.section("admin", ADMIN.section, root.span, report);
     ADMIN.fill(&mut params, &fields, report);
     let span = fields.span_of("address");
@@ -54,6 +65,25 @@ pub(crate) fn read(root: &Fields<'_>, bound: &mut Vec<BindAddress>, report: &mut
         bound.push(BindAddress { name: "admin.metrics_address", address, span });
     }
     params
+}
+
+/// Whether the file is that of a server or of a sidecar in Kubernetes.
+fn is_pod(root: &Fields<'_>) -> bool {
+    root.get("kubernetes").is_some() || root.get("mesh").is_some_and(|mesh| mesh.get("namespace").is_some())
+}
+
+/// Reads a network in CIDR notation, or a single address.
+fn network(node: &Node, report: &mut Report) -> Option<IpNet> {
+    let scalar = value::text_scalar(node, "an address or a network", "203.0.113.0/24", report)?;
+    if let Ok(address) = scalar.text.parse::<IpAddr>() {
+        return Some(address.to_canonical().into());
+    }
+
+    scalar.text.parse().ok().or_else(|| {
+        form::malformed(node, scalar, "an IP address or a network")
+            .help("write it like `203.0.113.7`, `203.0.113.0/24` or `\"2001:db8::/32\"`")
+            .fail(report)
+    })
 }
 
 /// Checks that an address that other machines can reach has a token, and that a Unix socket has none.
