@@ -11,8 +11,7 @@ services:
 
 mtls: { mode: disabled } # no authentication of callers; docs/start/first-mesh.md sets up certificates
 
-# These addresses are the defaults.
 listeners:
-  inbound: { address: "0.0.0.0:15006" } # plaintext, from every machine to the application
-  outbound: { address: 127.0.0.1:15001 }
-admin: { address: 127.0.0.1:15000, metrics_address: "0.0.0.0:15020" }
+  inbound: { address: 127.0.0.1:15006 } # "0.0.0.0:15006" lets every machine call the application, in plaintext
+  outbound: { address: 127.0.0.1:15001 } # the default
+admin: { address: 127.0.0.1:15000, metrics_address: "0.0.0.0:15020" } # the defaults

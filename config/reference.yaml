@@ -58,7 +58,8 @@ listeners: # The ports on which the sidecar accepts traffic, and the limits for 
   inbound: # The listener for requests from the network to the application
     # Whether the sidecar opens this listener. A file without `service.address` and without this section has none.     restart
     enabled: true
-    address: "0.0.0.0:15006" # The address, as `ip:port`. Port 0 selects a free port.     restart
+    # The address, as `ip:port`. Port 0 selects a free port. Required unless `mtls.mode` is `strict`.     restart
+    address: "0.0.0.0:15006"
     # How connections are distributed over the workers. `exact` gives each one to the worker with the fewest connections, which
     # suits few, long-lived connections. With `kernel` the kernel chooses, which is cheaper for many short connections
     connection_balance: exact
@@ -95,8 +96,8 @@ listeners: # The ports on which the sidecar accepts traffic, and the limits for 
         - { cert_file: /etc/ssl/shop.crt, key_file: /etc/ssl/shop.key } # example
       min_version: "1.2" # The oldest accepted version of TLS
     trusted_hops: 0 # See `listeners.inbound`. A number above 0 also works without `tls`.     restart
-    # With `any`, `check` and `status` warn if this listener seems to have visitors. `trusted` says that only your own programs can
-    # connect. Default: `any`; example.     restart
+    # `trusted` says that only your own programs can connect. It is required with an address other than loopback, `tls`,
+    # `proxy_protocol` or `trusted_hops`. For visitors, use `listeners.http`. Default: `any`; example.     restart
     clients: trusted
     # detect: # Not allowed on this listener. Use `listeners.tcp` for services that are not HTTP
   # Entry points: listeners for visitors, which serve only the routes that name them, and local HTTP ports for services. A reload
@@ -125,6 +126,9 @@ listeners: # The ports on which the sidecar accepts traffic, and the limits for 
   tcp:
     - name: db # Required. The name of the listener in logs; example
       address: 127.0.0.1:15432 # Required. The address, as `ip:port`; example
+      # `trusted` says that whoever can connect may call the service in the name of this one. With mutual TLS, it is required for
+      # an address other than loopback, and for `proxy_protocol`
+      clients: any
       proxy_protocol: none # See `listeners.inbound`
       # The service that receives the connections. If `routes` is set, this service receives only the connections that match no
       # route. If `service` is not set, those connections are closed; example

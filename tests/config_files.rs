@@ -13,6 +13,8 @@ mod entry_points;
 mod etcd;
 #[path = "config/examples.rs"]
 mod examples;
+#[path = "config/exposure.rs"]
+mod exposure;
 #[path = "config/keyspaces.rs"]
 mod keyspaces;
 #[path = "config/mesh.rs"]
@@ -46,10 +48,10 @@ fn valid(text: &str) -> Config {
     bundle
 }
 
-/// Returns a minimal configuration, followed by `more`.
+/// Returns a minimal configuration, followed by `more`. Its application has a public address, so that it needs no `listeners`.
 fn with(more: &str) -> String {
     format!(
-        "version: 1\nservice: {{ name: web, address: 127.0.0.1:8080 }}\nmtls: {{ mode: disabled }}\n{more}"
+        "version: 1\nservice: {{ name: web, address: 192.0.2.1:8080 }}\nmtls: {{ mode: disabled }}\n{more}"
     )
 }
 
@@ -182,7 +184,11 @@ fn strip(document: &mut Value, path: &[&str], keys: &[&str]) {
 fn the_values_in_reference_yaml_are_the_defaults_of_the_code() {
     let mut stripped: Value = serde_yaml::from_str(REFERENCE).unwrap();
     // The list itself is an example; the missing keys of its items have defaults.
-    strip(&mut stripped, &["listeners", "tcp", "0"], &["proxy_protocol", "idle_timeout", "max_connections"]);
+    strip(
+        &mut stripped,
+        &["listeners", "tcp", "0"],
+        &["clients", "proxy_protocol", "idle_timeout", "max_connections"],
+    );
     let tcp = stripped["listeners"]["tcp"].clone();
     strip(&mut stripped, &["listeners", "http", "0"], &["clients", "proxy_protocol", "trusted_hops"]);
     strip(&mut stripped, &["listeners", "http", "0", "tls"], &["min_version"]);
@@ -359,7 +365,7 @@ fn mtls_is_strict_unless_the_file_says_otherwise_and_needs_all_three_files() {
     let files = "ca: { cert_file: /a, key_file: /b, ca_file: /c }";
     let with = |more: &str| {
         format!(
-            "version: 1\nservice: {{ name: web, address: 127.0.0.1:8080 }}\nmtls: {{ {more} }}\n\
+            "version: 1\nservice: {{ name: web, address: 192.0.2.1:8080 }}\nmtls: {{ {more} }}\n\
              intentions: {{ rules: [{{ source: shop, action: allow }}] }}\n"
         )
     };
@@ -477,7 +483,7 @@ fn every_semantic_error_has_its_code_and_position() {
         ("routes: [{ service: api, match: { path_regex: 'a)(b' } }]", "OR209 5:47"),
         ("routes: [{ service: api, headers: { request: { set: { transfer-encoding: x } } } }]", "OR212 5:55"),
         ("routes: [{ redirect: { status: 200, scheme: https } }]", "OR214 5:32"),
-        ("listeners: { outbound: { address: 127.0.0.1:8080 } }", "OR215 2:32"),
+        ("listeners: { outbound: { address: 192.0.2.1:8080 } }", "OR215 2:32"),
         ("routes: [{ service: api, rewrite: { path_prefix: / } }]", "OR216 5:50"),
         ("routes: [{ name: on, service: api }]", "OR301 5:18"),
         ("defaults: { idle_timeout: 2m }", "OR302 5:27"),
@@ -721,7 +727,8 @@ fn hints_are_right_when_they_are_followed() {
         "service: { name: web, address: 127.0.0.1:80 }\nroutes: [{ match: { path: \"/users/*\" }, service: a }]",
         "service: { name: web, address: 127.0.0.1:80 }\nroutes: [{ match: { path: \"/id/{id}/a.b\" }, service: a }]",
     ] {
-        let rest = "\nmtls: { mode: disabled }\nservices: { a: { endpoints: [10.0.0.1:80] } }";
+        let rest = "\nmtls: { mode: disabled }\nservices: { a: { endpoints: [10.0.0.1:80] } }\n\
+                    listeners: { inbound: { address: 127.0.0.1:15006 } }";
         let text = format!("version: 1\n{wrong}{rest}");
         let (Ok((_, findings)) | Err(findings)) = parse(&text);
         let [finding] = findings.items() else { panic!("{wrong}: {}", findings.render_text(Style::Plain)) };
@@ -960,7 +967,7 @@ fn a_jwt_issuer_needs_valid_verification_settings() {
 fn http_authorization_settings_are_rejected_for_a_tcp_service() {
     let text = "\
 version: 1
-service: { name: db, address: 127.0.0.1:5432, protocol: tcp }
+service: { name: db, address: 192.0.2.1:5432, protocol: tcp }
 mtls: { mode: disabled }
 intentions:
   jwt: [{ issuer: https://idp.example, audiences: [db], jwks_file: /etc/jwks.json }]

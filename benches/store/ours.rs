@@ -243,6 +243,7 @@ fn default_timing() -> Timing {
     let text = json!({
         "version": 1,
         "service": { "name": "bench", "address": "127.0.0.1:9" },
+        "listeners": { "inbound": { "address": "127.0.0.1:0" } },
         "mtls": { "mode": "disabled" },
         "mesh": { "node": "bench", "bind": "127.0.0.1:7946", "gossip_key": "0123456789abcdef".repeat(4) },
         "store": { "mode": "client" },

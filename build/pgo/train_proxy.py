@@ -111,7 +111,8 @@ def edge(site: Site, clients: Clients) -> None:
     app, certificate = site.app(), site.certificate("www", "www")
     web = Sidecar(site, "web", app, is_mtls=True, workers=2).ready()
     tls = {"certificates": [{key: certificate[key] for key in ("cert_file", "key_file")}]}
-    port = Sidecar(site, "edge", app, is_mtls=True, workers=2, listeners={"outbound": {"tls": tls}}, routes=[{"service": "web"}],
+    port = Sidecar(site, "edge", app, is_mtls=True, workers=2, listeners={"outbound": {"tls": tls, "clients": "trusted"}},
+                   routes=[{"service": "web"}],
                    services={"web": {"endpoints": [address(web.inbound)], "protocol": "http1"}}).ready().outbound
     for streams in (0, 4):
         clients.http(port, 1500, scheme="https", streams=streams, headers=BROWSER)

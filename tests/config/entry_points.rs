@@ -189,21 +189,6 @@ fn proxy(listeners: &str, routes: &str) -> String {
 }
 
 #[test]
-fn an_outbound_listener_with_visitors_is_shown_its_entry_point() {
-    for (keys, form) in [
-        ("address: \"0.0.0.0:80\"", "[{ name: public, address: \"0.0.0.0:80\" }]"),
-        ("trusted_hops: 2", "address: \"127.0.0.1:15001\", trusted_hops: 2 }]"),
-        ("proxy_protocol: required", "proxy_protocol: required }]"),
-    ] {
-        let (_, warnings) = parse(&proxy(&format!("outbound: {{ {keys} }}"), "{ service: web }")).unwrap();
-        let text = warnings.render_text(Style::Plain).split_whitespace().collect::<Vec<_>>().join(" ");
-        assert!(text.contains("OR309") && text.contains(form), "{text}");
-        valid(&proxy(&format!("outbound: {{ {keys}, clients: trusted }}"), "{ service: web }"));
-    }
-    valid(&proxy("transparent: true, outbound: { address: \"0.0.0.0:15001\" }", "{ service: web }"));
-}
-
-#[test]
 fn mistakes_about_entry_points_have_one_finding_each() {
     let public = "http: [{ name: public, address: \"0.0.0.0:80\" }]";
     let local = "http: [{ name: web, address: 127.0.0.1:81, service: web }]";

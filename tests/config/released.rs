@@ -1,8 +1,11 @@
-//! Configurations of earlier releases must stay valid and keep their meaning; tests/fixtures has those of each release.
+//! Configurations of earlier releases keep their meaning, or get an error that shows the new form; tests/fixtures has those of each release.
 
 use std::{fs, io, path::Path};
 
 use outrigger::config::{self, Environment, Style};
+
+/// The files that it shipped say what they open.
+const LAST_RELEASE: &str = "9e13553e";
 
 /// File access that returns the same 64 digits for every path.
 struct AnyFile;
@@ -18,10 +21,10 @@ impl Environment for AnyFile {
 }
 
 #[test]
-fn configurations_that_shipped_with_earlier_releases_are_valid() {
+fn configurations_of_earlier_releases_are_valid_unless_they_open_a_port_without_saying_so() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
     let mut seen = 0;
-    for release in fs::read_dir(fixtures).expect("tests/fixtures is readable") {
+    for release in fs::read_dir(&fixtures).expect("tests/fixtures is readable") {
         let Ok(files) = fs::read_dir(release.expect("a readable directory entry").path().join("config"))
         else {
             continue;
@@ -29,12 +32,12 @@ fn configurations_that_shipped_with_earlier_releases_are_valid() {
         for file in files {
             let path = file.expect("a readable directory entry").path();
             let text = fs::read_to_string(&path).expect("text");
-            let parsed = config::parse(&path.display().to_string(), &text, &AnyFile);
-            assert!(
-                parsed.is_ok(),
-                "{}",
-                parsed.err().map_or(String::new(), |findings| findings.render_text(Style::Plain))
-            );
+            if let Err(findings) = config::parse(&path.display().to_string(), &text, &AnyFile) {
+                let text = findings.render_text(Style::Plain);
+                let is_about_exposure = |code: &str| ["OR220", "OR221"].contains(&code);
+                assert!(findings.items().iter().all(|item| is_about_exposure(item.code.id())), "{text}");
+                assert!(!path.starts_with(fixtures.join(LAST_RELEASE)), "{text}");
+            }
             seen += 1;
         }
     }

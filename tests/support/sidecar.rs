@@ -383,7 +383,7 @@ fn base(admin: SocketAddr) -> Value {
         "workers": 1,
         "listeners": {
             "inbound": { "address": "127.0.0.1:0" },
-            "outbound": { "address": "127.0.0.1:0" },
+            "outbound": { "address": "127.0.0.1:0", "clients": "trusted" },
         },
         "mtls": { "mode": "disabled" },
         "admin": { "address": admin.to_string(), "metrics_address": "none" },

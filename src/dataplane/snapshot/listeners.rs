@@ -171,16 +171,6 @@ impl ListenersParams {
         self.http.iter().find(|listener| *listener.name == *name)
     }
 
-    /// Returns the outbound listener if it seems to have visitors, who then get the routes and the trust of the application.
-    /// With capture, an address of the network is for the containers of the machine.
-    pub fn outbound_with_visitors(&self) -> Option<&ListenerParams> {
-        self.outbound.as_ref().filter(|listener| {
-            let is_on_network = !listener.address.ip().to_canonical().is_loopback() && !self.transparent;
-            !listener.has_trusted_clients
-                && (is_on_network || self.trusted_hops(Direction::Outbound).is_some())
-        })
-    }
-
     /// Whether `destination` has an address of the kind that the DNS server gives to services.
     pub fn is_virtual(&self, destination: SocketAddr) -> bool {
         self.dns.is_some() && virtual_network::contains(destination.ip())

@@ -124,6 +124,14 @@ codes! {
         its firewall rules and probes rely on. The identity follows from the ServiceAccount, and other members \
         accept no other one. Remove the key from the annotation `outrigger.dev/settings`, or from \
         `sidecar.settings` of the chart.";
+    VISITORS = "OR220", "The outbound listener and TCP listeners are for the application: their clients make calls in the \
+        name of this service. The outbound listener also serves every shared route, and obeys headers such as \
+        `x-request-timeout-ms`. This listener has an address of the network, `tls`, `proxy_protocol` or `trusted_hops`, so \
+        others can use it. Give visitors a listener under `listeners.http`, which serves only the routes that name it. If \
+        you trust everybody who can connect, write `clients: trusted`.";
+    PUBLISHED = "OR221", "The inbound listener forwards to the application, and its default address is `0.0.0.0:15006`. \
+        Without strict mutual TLS, everybody on the network could call an application that listens only on loopback. \
+        Write `listeners.inbound.address` to say where it is published, or `listeners.inbound.enabled: false`.";
     NOT_TCP = "OR230", "A service with `protocol: tcp` receives a byte stream, so requests cannot be routed \
         to it. A listener under `listeners.tcp` forwards a byte stream, so it cannot use an HTTP service, \
         which has its own retries, limits and timeouts. Correct the name, or the `protocol` of the service.";
@@ -174,10 +182,6 @@ codes! {
         characters. They look alike, but YAML treats them as letters: `“secret”` is two letters longer than \
         `secret`. Use the ordinary character, or put the whole value between `\"` if the character is \
         intended. A space at the end of a file with a password is part of the password, too.";
-    VISITORS = "OR309", "The outbound listener is for the application: it serves all routes, including every shared \
-        one, and obeys headers such as `x-request-timeout-ms`. This one has an address of the network, `tls`, \
-        `proxy_protocol` or `trusted_hops`, so others seem to use it. Give them a listener under `listeners.http`, which \
-        serves only the routes that name it. If all clients are your own programs, write `clients: trusted`.";
     SHADOWED = "OR310", "No request can reach this route: another one has precedence and matches all of its \
         requests. The path counts before other conditions: a route with `path_prefix: /` wins over every route \
         without a path, so give both the same kind of path. Among equals the earlier route wins, so put the \

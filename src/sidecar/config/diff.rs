@@ -210,7 +210,7 @@ mod tests {
     const BASE: &str = "
 version: 1
 workers: 2
-service: { name: web, address: 127.0.0.1:8080 }
+service: { name: web, address: 192.0.2.1:8080 }
 services: { api: { endpoints: [127.0.0.1:9000] } }
 routes: [{ service: api, match: { path_regex: /a.* } }]
 mtls: { mode: disabled }
@@ -260,7 +260,7 @@ mtls: { mode: disabled }
         assert_eq!(effective.directory.local.address, running.directory.local.address);
 
         let with_tcp = BASE.replace("services: {", "services: { db: { endpoints: [127.0.0.1:5432] },")
-            + "listeners: { inbound: { enabled: false }, tcp: [{ name: db, address: 127.0.0.1:8080, service: db }] }";
+            + "listeners: { inbound: { enabled: false }, tcp: [{ name: db, address: 192.0.2.1:8080, service: db }] }";
         assert_eq!(bundle(&with_tcp).listener_at_application(), None);
         assert_eq!(bundle(&with_tcp).with_restart_keys_of(&running).listener_at_application(), Some("db"));
     }

@@ -194,7 +194,7 @@ service:
   # the application
   name: web
 
-  address: \"127.0.0.1:8080\"
+  address: \"192.0.2.1:8080\"
 mtls: { mode: disabled }
 routes:
   # all requests

@@ -14,7 +14,7 @@ use super::{
     role::Role,
     sections::{
         admin, dns, ext_authz, intentions, jwt, kubernetes,
-        listeners::{self, BindAddress, entry_points},
+        listeners::{self, BindAddress, entry_points, exposure},
         mesh, mtls, process, routes,
         services::{self, Discovery},
         store, telemetry, traffic,
@@ -130,6 +130,7 @@ pub(super) fn read(
     }
     if let (Some(bundle), false) = (&bundle, report.failed()) {
         entry_points::check_file(&root, bundle, &mut report);
+        exposure::check(&root, bundle, &mut report);
     }
     let failed = report.failed();
     if let (Some(bundle), false) = (&bundle, failed) {
@@ -404,8 +405,8 @@ mod tests {
     fn only_an_address_that_the_sidecar_calls_can_be_a_loop() {
         let is_valid = |service, listeners| with_listener_at_application(service, listeners).is_some();
         assert!(is_valid("", "inbound: { enabled: false }"));
-        assert!(is_valid("all_ports: true", "transparent: true"));
-        assert!(!is_valid("", ""));
+        assert!(is_valid("all_ports: true", "transparent: true, inbound: { address: 127.0.0.1:15006 }"));
+        assert!(!is_valid("", "inbound: { address: 127.0.0.1:15006 }"));
         assert!(!is_valid("health_check: { path: / }", "inbound: { enabled: false }"));
     }
 }

@@ -140,7 +140,7 @@ mod tests {
     fn substituted_values_are_masked_in_the_route_list() {
         let text = "
 version: 1
-service: { name: web, address: 127.0.0.1:8080 }
+service: { name: web, address: 192.0.2.1:8080 }
 services: { api: { endpoints: [127.0.0.1:9000] } }
 mtls: { mode: disabled }
 routes:

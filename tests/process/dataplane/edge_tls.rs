@@ -151,7 +151,7 @@ async fn a_sidecar_with_a_missing_listener_certificate_does_not_start() {
         }),
         with(
             config(&folder.0, &app, &["absent"]),
-            json!({ "listeners": { "outbound": { "address": "127.0.0.1:0" } } }),
+            json!({ "listeners": { "outbound": { "address": "127.0.0.1:0", "clients": "trusted" } } }),
         ),
     );
     let file = folder.0.join("edge.yaml");

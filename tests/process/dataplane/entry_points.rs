@@ -199,13 +199,6 @@ async fn visitors_have_limits_of_their_own_and_leave_first_in_a_shutdown() {
 }
 
 #[tokio::test]
-async fn the_status_names_an_outbound_listener_that_has_visitors() {
-    let sidecar = Sidecar::start(json!({ "listeners": { "outbound": { "trusted_hops": 1 } } })).await;
-    let (code, output) = outrigger(&sidecar, &["status"]);
-    assert!(output.contains("`listeners: [public]`"), "{code:?} {output}");
-}
-
-#[tokio::test]
 async fn visitors_who_ask_for_unpublished_paths_or_leave_early_cause_no_condition() {
     let shop = App::script(async |mut connection| while connection.request().await.is_some() {}).await;
     let sidecar = Sidecar::start(edge(&shop, json!({}))).await;

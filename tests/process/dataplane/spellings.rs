@@ -96,7 +96,9 @@ impl Setup {
 
     fn passes_strict_check(&self, rule: Value) -> bool {
         let file = self.folder.0.join("outrigger.yaml");
-        let config = with(self.config(&[rule]), json!({ "version": 1, "mtls": { "mode": "disabled" } }));
+        let listeners = json!({ "inbound": { "address": "127.0.0.1:0" } });
+        let rest = json!({ "version": 1, "listeners": listeners, "mtls": { "mode": "disabled" } });
+        let config = with(self.config(&[rule]), rest);
         fs::write(&file, config.to_string()).expect("the directory is writable");
         let file = file.display().to_string();
         assert!(run(&["check", &file]).status.success(), "{config} must load");

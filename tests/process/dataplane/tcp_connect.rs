@@ -135,6 +135,7 @@ fn sidecar_document(config: Value) -> String {
     let base = json!({
         "version": 1,
         "service": { "name": "web", "address": "127.0.0.1:9" },
+        "listeners": { "inbound": { "address": "127.0.0.1:0" } },
         "mtls": { "mode": "disabled" },
     });
     sidecar::with(base, config).to_string()

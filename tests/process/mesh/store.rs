@@ -131,6 +131,7 @@ impl Trio {
         let base = json!({
             "version": 1,
             "service": { "name": "tested", "address": "127.0.0.1:9" },
+            "listeners": { "inbound": { "address": "127.0.0.1:0" } },
             "mtls": { "mode": "disabled" },
         });
         let file = self.directories[index].0.join("outrigger.yaml");

@@ -192,6 +192,7 @@ fn an_address_that_others_can_reach_is_refused_without_a_token_and_warned_of_wit
         let config = json!({
             "version": 1,
             "service": { "name": "web", "address": "127.0.0.1:9" },
+            "listeners": { "inbound": { "address": "127.0.0.1:0" } },
             "mtls": { "mode": "disabled" },
             "admin": admin,
         });

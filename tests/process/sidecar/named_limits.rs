@@ -59,7 +59,7 @@ fn the_limits_that_check_names_are_accepted() {
         let check = |value: &str| {
             let file = directory.0.join("outrigger.yaml");
             let start =
-                "version: 1\nservice: { name: web, address: 127.0.0.1:8080 }\nmtls: { mode: disabled }";
+                "version: 1\nservice: { name: web, address: 192.0.2.1:8080 }\nmtls: { mode: disabled }";
             fs::write(&file, format!("{start}\n{}\n", section.replace("VALUE", value))).unwrap();
             run(&["check", "--skip-files", &file.display().to_string()])
         };

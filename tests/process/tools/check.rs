@@ -15,7 +15,11 @@ fn the_strict_check_fails_on_each_file_and_directory_that_cannot_be_used() {
     let file = folder.0.join("outrigger.yaml").display().to_string();
     let check = |more| {
         let service = json!({ "name": "web", "address": "127.0.0.1:9" });
-        let config = with(json!({ "version": 1, "service": service, "mtls": { "mode": "disabled" } }), more);
+        let listeners = json!({ "inbound": { "address": "127.0.0.1:0" } });
+        let config = with(
+            json!({ "version": 1, "service": service, "listeners": listeners, "mtls": { "mode": "disabled" } }),
+            more,
+        );
         fs::write(&file, config.to_string()).expect("the directory is writable");
         assert!(run(&["check", "--strict", "--skip-files", &file]).status.success(), "{config}");
         let output = run(&["check", "--strict", &file]);

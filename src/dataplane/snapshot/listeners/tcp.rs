@@ -12,6 +12,8 @@ pub struct TcpListenerParams {
     pub name: Arc<str>,
     /// Listen address; with port 0 the kernel chooses.
     pub address: SocketAddr,
+    /// Whether the file says that whoever can connect may make calls in the name of this service.
+    pub has_trusted_clients: bool,
     /// Whether connections must start with a PROXY header, which has the client's address.
     pub requires_proxy_header: bool,
     /// Services by the server name in the TLS ClientHello. If there are any, connections must use TLS.

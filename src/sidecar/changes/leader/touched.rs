@@ -225,7 +225,7 @@ mod tests {
     fn touched(before: &str, after: &str, host: &str) -> (String, String, Usage) {
         let routes = |pay: &str| {
             let file = format!(
-                "version: 1\nservice: {{ name: web, address: 127.0.0.1:1 }}\nmtls: {{ mode: disabled }}\n\
+                "version: 1\nservice: {{ name: web, address: 192.0.2.1:1 }}\nmtls: {{ mode: disabled }}\n\
                  services: {{ a: {{ endpoints: [127.0.0.1:2] }} }}\n\
                  routes: [{{ name: rest, service: a, match: {{ hosts: ['*.shop'] }} }}, {pay}]"
             );

@@ -229,7 +229,7 @@ mod tests {
     #[test]
     fn a_route_that_does_not_name_its_hosts_captures_the_other_services() {
         let file = format!(
-            "version: 1\nservice: {{ name: web, address: '127.0.0.1:1' }}\nmtls: {{ mode: disabled }}\n\
+            "version: 1\nservice: {{ name: web, address: '192.0.2.1:1' }}\nmtls: {{ mode: disabled }}\n\
              mesh: {{ node: a, gossip_key: '{}', data_dir: none, route_by_name: true }}",
             "0123456789abcdef".repeat(4)
         );

@@ -295,7 +295,7 @@ mod tests {
 
     const FILE: &str = "
 version: 1
-service: { name: web, address: 127.0.0.1:8080 }
+service: { name: web, address: 192.0.2.1:8080 }
 mtls: { mode: disabled }
 services: { api: { endpoints: [127.0.0.1:9000] } }
 ";

@@ -56,7 +56,7 @@ fn follow_store(store: Store, first: SharedRecords) -> Following {
     let updates = SharedUpdates(updates);
     let (keep, kept) = watch::channel(None);
     let (is_read, read) = watch::channel(false);
-    let file = "{ version: 1, service: { name: web-1, address: 127.0.0.1:80 }, mtls: { mode: disabled } }";
+    let file = "{ version: 1, service: { name: web-1, address: 192.0.2.1:80 }, mtls: { mode: disabled } }";
     let base = Base::load(&Text::read("a.yaml", file.as_bytes()).unwrap(), &ProcessEnvironment).unwrap();
     let state = Arc::new(ProcessState::new(
         Arc::new(base.bundle().clone()),
@@ -284,7 +284,7 @@ fn the_local_copy_round_trips_and_is_readable_only_by_its_owner() {
 fn the_local_copy_is_in_the_data_directory_of_the_mesh_or_the_store() {
     let with = |more: &str| {
         let text = format!(
-            "version: 1\nservice: {{ name: web, address: 127.0.0.1:8080 }}\nmtls: {{ mode: disabled }}\n{more}\n"
+            "version: 1\nservice: {{ name: web, address: 192.0.2.1:8080 }}\nmtls: {{ mode: disabled }}\n{more}\n"
         );
         let (bundle, _) =
             parse("test", &text, &ProcessEnvironment).unwrap_or_else(|error| panic!("{error:?}"));

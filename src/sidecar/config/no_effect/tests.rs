@@ -251,7 +251,7 @@ fn keys_of_the_application_need_inbound_requests() {
         ),
     ];
     for (keys, more, names) in cases {
-        let service = format!("service: {{ name: web, address: 127.0.0.1:80, {keys} }}");
+        let service = format!("service: {{ name: web, address: 192.0.2.1:80, {keys} }}");
         assert_warns(&format!("{service}\nmtls: {{ mode: disabled }}\n{more}"), names);
     }
 }
@@ -271,7 +271,7 @@ fn a_limit_that_misses_the_application_names_the_key_that_reaches_it() {
         (route("api") + &service("api", "concurrency: { limit: 4 }"), true),
     ] {
         let text =
-            format!("service: {{ name: web, address: 127.0.0.1:80 }}\nmtls: {{ mode: disabled }}\n{more}");
+            format!("service: {{ name: web, address: 192.0.2.1:80 }}\nmtls: {{ mode: disabled }}\n{more}");
         let (_, found) = parse("a.yaml", &text, &ProcessEnvironment).unwrap();
         let names_key = |help: &String| help.contains("`service.concurrency.limit`");
         let found: Vec<bool> =

@@ -100,6 +100,7 @@ fn rejections(records: &[Record], statuses: Vec<RecordStatus>) -> impl Iterator<
 const ANY_SIDECAR: &str = "
 version: 1
 service: { name: any-sidecar, address: 127.0.0.1:8080 }
+listeners: { inbound: { address: 127.0.0.1:15006 } }
 mtls: { mode: disabled }
 mesh: { node: any, gossip_key: '0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef', data_dir: none }
 ";

@@ -63,7 +63,7 @@ mod tests {
     /// A sidecar of `pdf` whose file has the limit 2, with one policy.
     fn combined(route_by_name: bool, name: &str, text: &'static str) -> CombinedConfig {
         let file = format!(
-            "{{ version: 1, service: {{ name: pdf, address: 127.0.0.1:80, concurrency: {{ limit: 2, mode: 'off' }} }},
+            "{{ version: 1, service: {{ name: pdf, address: 192.0.2.1:80, concurrency: {{ limit: 2, mode: 'off' }} }},
                mtls: {{ mode: disabled }},
                mesh: {{ node: a, gossip_key: '{}', data_dir: none, route_by_name: {route_by_name} }} }}",
             "0123456789abcdef".repeat(4)

@@ -92,7 +92,7 @@ mod tests {
     /// A sidecar of `web-v2` with these further keys of `service`.
     fn combined(keys: &str, records: &[Record]) -> CombinedConfig {
         let file = format!(
-            "{{ version: 1, service: {{ name: web-v2, address: 127.0.0.1:80, {keys} }}, mtls: {{ mode: disabled }},
+            "{{ version: 1, service: {{ name: web-v2, address: 192.0.2.1:80, {keys} }}, mtls: {{ mode: disabled }},
                mesh: {{ node: a, gossip_key: '{}', data_dir: none, route_by_name: true }} }}",
             "0123456789abcdef".repeat(4)
         );

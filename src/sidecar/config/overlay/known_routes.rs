@@ -243,7 +243,7 @@ mod tests {
 
     fn base(more: &str) -> Base {
         let file = format!(
-            "{{ version: 1, service: {{ name: web, address: 127.0.0.1:8080 }}, mtls: {{ mode: disabled }}, mesh: {{ \
+            "{{ version: 1, service: {{ name: web, address: 192.0.2.1:8080 }}, mtls: {{ mode: disabled }}, mesh: {{ \
              node: web-1, gossip_key: '{}', data_dir: none }}, services: {{ own: {{ endpoints: [127.0.0.1:9] }} }}, \
              routes: [{{ name: r001, service: own }}], {more} }}",
             "0123456789abcdef".repeat(4)

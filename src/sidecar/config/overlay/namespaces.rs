@@ -223,7 +223,7 @@ mod tests {
 
     fn pod(service: &str) -> Base {
         let file = format!(
-            "{{ version: 1, service: {{ name: {service}, address: 127.0.0.1:8080 }}, mtls: {{ mode: disabled }}, mesh: {{ \
+            "{{ version: 1, service: {{ name: {service}, address: 192.0.2.1:8080 }}, mtls: {{ mode: disabled }}, mesh: {{ \
              node: api-0.w, gossip_key: '{}', data_dir: none, route_by_name: true, namespace: w }} }}",
             "0123456789abcdef".repeat(4)
         );

@@ -166,7 +166,7 @@ mod tests {
 
     const FILE: &str = "
 version: 1
-service: { name: web, address: 127.0.0.1:8080, tags: { zone: eu-1, version: v2 } }
+service: { name: web, address: 192.0.2.1:8080, tags: { zone: eu-1, version: v2 } }
 mtls: { mode: disabled }
 mesh: { node: web-7, gossip_key: '0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef', data_dir: none }
 services: { api: {} }

@@ -342,7 +342,7 @@ mod tests {
 
     const FILE: &str = "
 version: 1
-service: { name: web, address: 127.0.0.1:8080 }
+service: { name: web, address: 192.0.2.1:8080 }
 mtls: { mode: disabled }
 mesh: { node: a, gossip_key: '0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef', data_dir: none }
 services: { legacy: { endpoints: [127.0.0.1:9000] }, planned: {} }

@@ -10,7 +10,7 @@ use outrigger_policy::authz::{Action, RuleParams, RuleSource, Scope};
 
 const FILE: &str = "
 version: 1
-service: { name: web, address: 127.0.0.1:8080 }
+service: { name: web, address: 192.0.2.1:8080 }
 mtls: { mode: disabled }
 services:
   api: { endpoints: [127.0.0.1:9000] }
@@ -126,7 +126,7 @@ fn a_tcp_listener_takes_no_shared_route_away_unless_its_service_is_declared_as_t
         [("{}", "applied"), ("{ pay: {} }", "applied"), ("{ pay: { protocol: tcp } }", "OR230")]
     {
         let base = base(&format!(
-            "version: 1\nservice: {{ name: web, address: '127.0.0.1:1' }}\nmtls: {{ mode: disabled }}\nservices: {services}\n\
+            "version: 1\nservice: {{ name: web, address: '192.0.2.1:1' }}\nmtls: {{ mode: disabled }}\nservices: {services}\n\
              listeners: {{ tcp: [{{ name: pay, address: '127.0.0.1:2', service: pay }}] }}\n\
              mesh: {{ node: a, gossip_key: '{}', data_dir: /a, route_by_name: true }}",
             "0123456789abcdef".repeat(4)
@@ -463,7 +463,7 @@ fn a_stored_limit_is_added_to_those_of_the_file_and_keeps_its_name() {
         record("ratelimits/list", "[rate, 3/s]"),
         record("ratelimits/where", "{ rate: 3/s, destination: [web] }"),
     ];
-    let service = "service: { name: web, address: 127.0.0.1:8080";
+    let service = "service: { name: web, address: 192.0.2.1:8080";
     for (more, of_the_file) in [
         ("", &[][..]),
         (", rate_limit: { rate: 9/s }", &["inbound#1 9"]),
@@ -502,7 +502,7 @@ fn records() -> impl Strategy<Value = BTreeMap<String, String>> {
 /// A file that refers to services without defining them: for HTTP, for TCP, and for both.
 const NAMING: &str = "
 version: 1
-service: { name: web, address: 127.0.0.1:8080 }
+service: { name: web, address: 192.0.2.1:8080 }
 mtls: { mode: disabled }
 mesh: { node: a, gossip_key: '0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef', data_dir: none }
 listeners: { tcp: [{ name: db, address: 127.0.0.1:0, service: db }] }

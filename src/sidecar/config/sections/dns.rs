@@ -54,7 +54,7 @@ mod tests {
     #[test]
     fn the_dns_server_needs_loopback_redirection_names_and_a_directory() {
         let valid = format!(
-            "{{ version: 1, service: {{ name: web, address: 127.0.0.1:8080 }}, mtls: {{ mode: disabled }}, listeners: {{ \
+            "{{ version: 1, service: {{ name: web, address: 192.0.2.1:8080 }}, mtls: {{ mode: disabled }}, listeners: {{ \
              transparent: true, dns: 127.0.0.1:15053, outbound: {{ enabled: true }} }}, mesh: {{ node: a, gossip_key: '{}', \
              data_dir: /tmp/mesh, route_by_name: true }} }}",
             "0123456789abcdef".repeat(4)

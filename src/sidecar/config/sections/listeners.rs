@@ -1,6 +1,7 @@
 //! `listeners`: addresses of the listeners, and checks for conflicts between them. The admin API is in `admin`.
 
 pub(crate) mod entry_points;
+pub(crate) mod exposure;
 
 use std::{collections::HashMap, net::SocketAddr, path::PathBuf, sync::Arc};
 
@@ -285,7 +286,7 @@ fn listener(
         let reason = "here: callers use the mutual TLS of the mesh (`mtls`)";
         fields.reject_key("tls", reason, "only for `listeners.http` and `listeners.outbound`", report);
         let reason = "here: `intentions` says who may call";
-        fields.reject_key("clients", reason, "only for `listeners.http` and `listeners.outbound`", report);
+        fields.reject_key("clients", reason, "only for the other listeners", report);
     }
     if !fields.value("enabled", &FLAG, true, report) {
         return None;
@@ -384,6 +385,7 @@ keys! {
     static TCP_LISTENER: TcpListenerParams = "tcp", "name: db, address: 127.0.0.1:15432, service: postgres" {
         "name" => name: text(|node, report| form::name(node, "listener", "", report)); needs "db",
         "address" => address: ADDRESS; needs "127.0.0.1:15432"; aliases ["bind", "listen", "port"],
+        "clients" => has_trusted_clients: TRUSTED_CLIENTS,
         "proxy_protocol" => requires_proxy_header: PROXY_PROTOCOL,
         "service" => service: text(form::service_name); aliases ["cluster", "upstream"],
         "subset" => subset: SUBSET,
@@ -404,6 +406,7 @@ fn tcp_listener(
     let mut listener = TcpListenerParams {
         name: "".into(),
         address: SocketAddr::from(([0, 0, 0, 0], 0)),
+        has_trusted_clients: false,
         requires_proxy_header: false,
         routes: Vec::new(),
         service: None,
@@ -555,7 +558,7 @@ mod tests {
 
     #[test]
     fn a_server_name_is_stored_without_its_final_dot() {
-        let text = "{ version: 1, service: { name: web, address: 127.0.0.1:8080 }, mtls: { mode: disabled }, \
+        let text = "{ version: 1, service: { name: web, address: 192.0.2.1:8080 }, mtls: { mode: disabled }, \
                     services: { db: { endpoints: [127.0.0.1:5432] } }, listeners: { tcp: [{ name: tls, \
                     address: 127.0.0.1:8443, routes: [{ sni: [API.test., '*.db.test.'], service: db }] }] } }";
         let (config, _) = crate::parse("test", text, &crate::ProcessEnvironment).unwrap();

@@ -8,7 +8,7 @@ use crate::{Base, Config, Environment, Record, RecordStatus, Style, Text, load, 
 const FILE: &str = "version: 1
 service:
   name: web
-  address: 127.0.0.1:8080
+  address: 192.0.2.1:8080
   tags: { team: a, zone: old }
 admin: { token: the-secret-of-the-file }
 listeners:
@@ -16,7 +16,7 @@ listeners:
 mtls: { mode: disabled }
 ";
 const POD: &str = "version: 1
-service: { name: web.shop, address: 127.0.0.1:8080 }
+service: { name: web.shop, address: 192.0.2.1:8080 }
 mtls: { ca: { mode: builtin, servers: [10.0.0.1], pod_volume: /var/run/outrigger } }
 ";
 

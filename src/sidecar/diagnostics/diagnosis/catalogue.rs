@@ -236,12 +236,6 @@ catalogue! {
              Services such as ",
             "set `socketLB.hostNamespaceOnly=true` in the chart of Cilium, and restart its agents; with another network plug-in, turn \
              off its load balancing at `connect()`";
-        /// The outbound listener has an address of the network, `tls`, `proxy_protocol` or `trusted_hops`, so it seems to have
-        /// visitors. Give them an [entry point](entry-points.md#move-visitors-off-the-outbound-listener).
-        VisitorsTrusted = "visitors-trusted", Note, [], Counted,
-            "visitors of the outbound listener reach every route, also shared ones, and choose their timeouts",
-            "give them `listeners.http: [{ name: public, address: … }]`, and their routes `listeners: [public]`; if only your own \
-             programs can connect, write `listeners.outbound.clients: trusted`";
         /// The trace collector [is unavailable or rejects spans](tracing.md#when-the-collector-is-unavailable). The message has the
         /// reason.
         SpanExportFailing = "span-export-failing", Note, [], Counted, "spans do not reach ",

@@ -108,8 +108,6 @@ observed! {
         is_overloaded: bool,
         lacks_descriptors: bool,
         has_full_listener: bool,
-        /// Whether visitors seem to use the outbound listener.
-        trusts_visitors: bool,
         capture_gap: Option<CaptureGap>,
         /// What test connections have found wrong.
         capture_faults: Vec<Fault>,

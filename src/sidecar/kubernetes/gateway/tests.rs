@@ -71,7 +71,7 @@ impl Sidecar {
     /// Panics unless it accepts all entries.
     fn in_namespace<'a>(namespace: &str, groups: impl IntoIterator<Item = &'a Entries>) -> Self {
         let file = format!(
-            "{{ version: 1, service: {{ name: web.{namespace}, address: '127.0.0.1:8080' }}, mtls: {{ mode: disabled }}, \
+            "{{ version: 1, service: {{ name: web.{namespace}, address: '192.0.2.1:8080' }}, mtls: {{ mode: disabled }}, \
              mesh: {{ node: a, gossip_key: '{}', data_dir: none }} }}",
             "0123456789abcdef".repeat(4)
         );

@@ -40,7 +40,7 @@ fn a_change_of_an_entry_names_only_what_differs() {
 fn a_reload_gives_one_change_for_each_part_of_the_file() {
     let file = "
 version: 1
-service: { name: web, address: 127.0.0.1:8080, rate_limit: { rate: 9/s } }
+service: { name: web, address: 192.0.2.1:8080, rate_limit: { rate: 9/s } }
 mtls: { mode: disabled }
 services: { pay: { endpoints: [127.0.0.1:9000], timeout: 5s } }
 routes: [{ name: pay, service: pay }]

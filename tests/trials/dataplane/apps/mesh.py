@@ -44,7 +44,7 @@ class TwoSidecars(ProxyTrial):
                 listeners["tcp"] = [{"name": "app", "service": "app", **listeners["outbound"]}]
                 listeners["outbound"] = {"enabled": False}
         elif name == "caller" and self.edge:
-            listeners["outbound"]["tls"] = self.edge
+            listeners["outbound"] |= {"tls": self.edge, "clients": "trusted"}
         super().sidecar(name, config)
 
 

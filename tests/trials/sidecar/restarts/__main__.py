@@ -102,7 +102,7 @@ def only(mesh: Mesh) -> None:
         check(slow.result() == shop.name, "the long request succeeds", slow.result())
     edge = SupervisedMember(mesh, "edge-1", keeps_sockets=True)
     edge.use_written_route()
-    edge.settings["listeners"] = {"outbound": {"trusted_hops": 1}}
+    edge.settings["listeners"] = {"outbound": {"trusted_hops": 1, "clients": "trusted"}}
     edge.start()
     end(front.child)
     for member in (shop, edge):

@@ -17,7 +17,7 @@ CONFINED = ("--read-only", "--read-only-tmpfs=false", "--cap-drop=ALL", "--secur
 CONFIG = """
 version: 1
 service: { name: web, address: 127.0.0.1:8080 }
-listeners: { transparent: true }
+listeners: { transparent: true, inbound: { address: "0.0.0.0:15006" } }
 mtls: { mode: disabled }
 mesh: { gossip_key: "${file:/secret}", data_dir: /var/lib/outrigger/mesh }
 admin: { token: "${file:/secret}" }

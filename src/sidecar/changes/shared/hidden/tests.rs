@@ -6,7 +6,7 @@ use outrigger_config::{Base, ProcessEnvironment, Text};
 /// The reasons for the last of `entries`, if the file has these `listeners`.
 fn reasons(listeners: &str, entries: &[(&str, &'static str)]) -> Vec<String> {
     let file = format!(
-        "version: 1\nservice: {{ name: web, address: '127.0.0.1:1' }}\nmtls: {{ mode: disabled }}\nlisteners: {{ {listeners} }}\n\
+        "version: 1\nservice: {{ name: web, address: '192.0.2.1:1' }}\nmtls: {{ mode: disabled }}\nlisteners: {{ {listeners} }}\n\
          mesh: {{ node: a, gossip_key: '{}', data_dir: /a, route_by_name: true }}",
         "0123456789abcdef".repeat(4)
     );

@@ -9,7 +9,7 @@ use outrigger_policy::locality::ZoneParams;
 
 const FILE: &str = "
 version: 1
-service: { name: web, address: 127.0.0.1:8080 }
+service: { name: web, address: 192.0.2.1:8080 }
 mtls: { mode: disabled }
 mesh:
   node: a

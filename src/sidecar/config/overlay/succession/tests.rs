@@ -9,7 +9,7 @@ fn base(service: &str) -> Base {
     let file = format!(
         "
 version: 1
-service: {{ name: {service}, address: 127.0.0.1:8080 }}
+service: {{ name: {service}, address: 192.0.2.1:8080 }}
 mtls: {{ mode: disabled }}
 mesh: {{ node: one, gossip_key: '{}', data_dir: none }}
 routes: [{{ name: db, service: db }}]

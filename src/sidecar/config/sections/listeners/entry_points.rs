@@ -196,7 +196,6 @@ pub(crate) fn check_file(root: &Node, config: &Config, report: &mut Report) {
                 .add_to(report);
         }
     }
-    warn_of_visitors(root, listeners, report);
 }
 
 /// Whether `route` may take the application's calls to one of `hosts`.
@@ -207,31 +206,4 @@ fn takes_calls(route: &RouteParams, hosts: [&str; 2]) -> bool {
     };
     let patterns = &route.matcher.hosts;
     route.matcher.is_on(OUTBOUND_LISTENER) && (patterns.is_empty() || patterns.iter().any(fits))
-}
-
-/// Warns if visitors seem to use the outbound listener, and shows its entry point.
-fn warn_of_visitors(root: &Node, listeners: &ListenersParams, report: &mut Report) {
-    let (Some(listener), Some(node)) = (listeners.outbound_with_visitors(), root.at("listeners.outbound"))
-    else {
-        return;
-    };
-    let further = [
-        listener.tls.as_ref().map(|_| ", tls: …".to_owned()),
-        listener.requires_proxy_header.then(|| ", proxy_protocol: required".to_owned()),
-        (listener.trusted_hops > 0).then(|| format!(", trusted_hops: {}", listener.trusted_hops)),
-    ];
-    let further: String = further.into_iter().flatten().collect();
-    let forged = if further.is_empty() { " and their X-Forwarded-For" } else { "" };
-    // An address from a variable may be secret.
-    let is_secret = node.get("address").is_some_and(Node::secret);
-    let address = if is_secret { "…".to_owned() } else { format!("\"{}\"", listener.address) };
-    let span = node.get("address").map_or(node.span, |address| address.span);
-    warning(codes::VISITORS, span, "visitors of the outbound listener are trusted like the application")
-        .label(format!("they reach every route, also shared ones, and choose their timeouts{forged}"))
-        .help(format!(
-            "replace it by `listeners.http: [{{ name: public, address: {address}{further} }}]`, add \
-             `listeners: [public]` to each route for visitors, and restart"
-        ))
-        .note("if only your own programs can connect, say so with `clients: trusted`")
-        .add_to(report);
 }

@@ -42,7 +42,6 @@ fn process(found: &mut Findings<'_>) {
     found.add_if(Overloaded, process.is_overloaded);
     found.add_if(DescriptorsLow, process.lacks_descriptors);
     found.add_if(ListenerFull, process.has_full_listener);
-    found.add_if(VisitorsTrusted, process.trusts_visitors);
     found.add_errors(ConfigurationRefused, &process.refused_configuration);
     found.add_errors(SharedLeftOut, &process.rejected_entries);
     found.add_errors(SpanExportFailing, &process.span_export);

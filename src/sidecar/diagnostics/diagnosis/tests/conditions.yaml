@@ -218,10 +218,6 @@ a node that replaces ClusterIPs:
   seen: { process: { bypassed_service: api.prod } }
   is: warning services-bypassed
 
-visitors at the outbound listener:
-  seen: { process: { trusts_visitors: true } }
-  is: note visitors-trusted
-
 no collector:
   seen: { process: { span_export: { text: the collector } } }
   is: note span-export-failing

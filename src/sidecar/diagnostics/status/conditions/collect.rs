@@ -140,7 +140,6 @@ impl<'a> Collector<'a> {
             is_overloaded: running.overloaded,
             lacks_descriptors: running.lacks_descriptors,
             has_full_listener: running.has_full_listener,
-            trusts_visitors: running.bundle.listeners.outbound_with_visitors().is_some(),
             capture_gap: self.history.capture_gap,
             // Without the rules, an earlier test says nothing.
             capture_faults: (self.history.tested.report.iter())
