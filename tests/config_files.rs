@@ -978,7 +978,7 @@ services: { authz: { endpoints: [127.0.0.1:9] } }
 error[OR241]: `intentions.jwt` needs requests, but the application uses TCP
  --> outrigger.yaml:5:3
   |
-2 | service: { name: db, address: 127.0.0.1:5432, protocol: tcp }
+2 | service: { name: db, address: 192.0.2.1:5432, protocol: tcp }
   |                                                         --- its connections are forwarded as a byte stream
 ...
 5 |   jwt: [{ issuer: https://idp.example, audiences: [db], jwks_file: /etc/jwks.json }]
@@ -989,7 +989,7 @@ error[OR241]: `intentions.jwt` needs requests, but the application uses TCP
 error[OR241]: `intentions.ext_authz` needs requests, but the application uses TCP
  --> outrigger.yaml:6:3
   |
-2 | service: { name: db, address: 127.0.0.1:5432, protocol: tcp }
+2 | service: { name: db, address: 192.0.2.1:5432, protocol: tcp }
   |                                                         --- its connections are forwarded as a byte stream
 ...
 6 |   ext_authz: { service: authz }

@@ -1,4 +1,5 @@
-//! Configurations of earlier releases keep their meaning, or get an error that shows the new form; tests/fixtures has those of each release.
+//! Configurations of earlier releases keep their meaning, or get an error that shows the new form; tests/fixtures has those
+//! of each release.
 
 use std::{fs, io, path::Path};
 

@@ -199,7 +199,8 @@ def names_serve_only_the_application_and_take_no_outside_host() -> None:
     with new_site() as site:
         site.echo("b")
         site.echo("c")
-        site.start("a", "web", [], listeners={"transparent": True, "outbound": {"address": "0.0.0.0:15001", "clients": "trusted"}})
+        outbound = {"address": "0.0.0.0:15001", "clients": "trusted"}
+        site.start("a", "web", [], listeners={"transparent": True, "outbound": outbound})
         site.start("b", "shop", [IP["a"]])
         site.until_ready("a")
         site.until_ready("b")

@@ -33,8 +33,9 @@ def succeed(machine: Namespace, *command: object) -> str:
 
 def status(machine: Namespace, url: str, *options: str, uid: int = ROOT_UID) -> int:
     """The status of the response, or 0 without one."""
-    curl = ["curl", "-q", "--silent", "--noproxy", "*", "--max-time", "10", "--output", "/dev/null", "--write-out", "%{http_code}"]
-    return int(machine.run(*as_user(uid), *curl, *options, url).stdout)
+    curl = ["curl", "-q", "--silent", "--noproxy", "*", "--max-time", "10"]
+    only_status = ["--output", "/dev/null", "--write-out", "%{http_code}"]
+    return int(machine.run(*as_user(uid), *curl, *only_status, *options, url).stdout)
 
 
 @contextlib.contextmanager
@@ -82,7 +83,8 @@ def only_known_addresses_read_the_metrics(first: Namespace, second: Namespace, b
     shop, web = directory / "shop", directory / "web"
     succeed(first, binary, "init", "--dir", shop, "--node", "shop-1", "--service", "shop", "--address", SERVER)
     file = shop / "outrigger.yaml"
-    file.write_text(file.read_text(encoding="utf-8").replace("admin:\n", f"admin:\n  metrics_clients: [{LISTED}]\n"), encoding="utf-8")
+    text = file.read_text(encoding="utf-8")
+    file.write_text(text.replace("admin:\n", f"admin:\n  metrics_clients: [{LISTED}]\n"), encoding="utf-8")
 
     with sidecar(first, [binary, "run", "--dir", shop]):
         check(reloads(first, ROOT_UID, NOBODY_UID) == [200, 403], "another user cannot change a mesh from a bare `init`")
