@@ -6,10 +6,8 @@ use std::{net::Ipv4Addr, sync::Arc};
 use rustc_hash::FxHashMap;
 use tokio::sync::mpsc;
 
+pub use outrigger_policy::route::MESH_DOMAIN;
 use outrigger_types::Live;
-
-/// The end of every host that names a service.
-pub const MESH_DOMAIN: &str = ".mesh";
 
 /// The services that a sidecar knows.
 #[derive(Debug)]

@@ -22,8 +22,6 @@ outrigger_types::text_enum! {
         Unprotected = "unprotected",
         /// The requests that it is for get their timeout elsewhere.
         Overridden = "overridden",
-        /// Callers use a name of the service that the route lacks.
-        OtherName = "other_name",
         /// The requests arrive at a listener to which it does not apply.
         OtherListener = "other_listener",
         /// The effective configuration stays as it is.
@@ -70,7 +68,7 @@ fn without_effect(change: &SharedChange) -> String {
             Cause::NoSidecar | Cause::Shadowed if has_finding(key) => return None,
             // The line of the hidden part says more.
             _ if poll.hidden.iter().any(|part| (&part.key, &part.cause) == (key, cause)) => return None,
-            Cause::OtherName | Cause::OtherListener => return None,
+            Cause::OtherListener => return None,
             Cause::NoSidecar => ("", "it applies to no running sidecar"),
             Cause::Shadowed => ("", "other routes or rules decide all of its requests"),
             Cause::Uncaptured => ("`egress` in ", "none of its sidecars captures connections"),

@@ -26,7 +26,6 @@ mod keys;
 mod lint;
 mod lookalikes;
 mod mask;
-mod mesh_names;
 mod no_effect;
 mod overlay;
 mod parse;
@@ -64,7 +63,6 @@ pub use form::is_name;
 pub use inherited::{BACKUP_RECIPIENTS, common_settings};
 pub use json_schema::json_schema;
 pub use mask::{MASK, is_secret_header, mask_rule_headers, mask_secret_headers};
-pub use mesh_names::route_of;
 pub use overlay::{
     ALL_SERVICES, Approval, Base, CLUSTER_FACTOR, CONSUMER_ROUTES, CanaryTarget, CombinedConfig, Document,
     KnownServices, MAX_RECORD_BYTES, MAX_RECORDS, Place, PodNeeds, Record, RecordKind, RecordStatus,
@@ -73,7 +71,7 @@ pub use overlay::{
 };
 pub use parse::{load, obsolete_keys, parse};
 pub use ports_only::load_ports;
-pub use precedence::{masked_targets, precedence, routes_in_order, side_effects};
+pub use precedence::{masked_targets, precedence, route_of, routes_in_order, side_effects};
 pub use report::Severity;
 pub use sections::otel_variables::span_batches;
 pub use settings::SETTINGS_VARIABLE;

@@ -9,7 +9,7 @@ use super::{
     environment,
     fields::Fields,
     keys::keys,
-    lint, lookalikes, mesh_names, no_effect,
+    lint, lookalikes, no_effect,
     report::{Report, error},
     role::Role,
     sections::{
@@ -135,7 +135,6 @@ pub(super) fn read(
     let failed = report.failed();
     if let (Some(bundle), false) = (&bundle, failed) {
         no_effect::warn(&root, bundle, &mut report);
-        mesh_names::warn(&root, bundle, &mut report);
     }
     let findings = sources.findings(&root, report);
     match bundle {

@@ -1,5 +1,6 @@
 //! Lists the routes in matching order. Substituted values are masked.
 
+use http::{HeaderMap, Method};
 use rustc_hash::FxHashMap;
 
 use super::{
@@ -9,9 +10,17 @@ use super::{
 use outrigger_api::shared::RouteTarget;
 use outrigger_policy::{
     percent::Percent,
-    route::{Action, PrecedenceRow, RouteParams, RouteTable, Target, ValueMatch},
+    route::{Action, PrecedenceRow, RequestView, RouteParams, RouteTable, Target, ValueMatch},
 };
 use outrigger_types::{CollectMap as _, is_unsafe_char, short_duration};
+
+/// The route that takes `GET /` for `host`, which names a service of the mesh.
+pub fn route_of<'t>(table: &'t RouteTable, host: &str) -> Option<&'t RouteParams> {
+    let headers = &HeaderMap::new();
+    let request = RequestView { host, path: "/", query: None, method: &Method::GET, headers, upgrade: None };
+    let index = table.find_for(table.host_of_service(host), &request)?;
+    table.route(index).map(AsRef::as_ref)
+}
 
 /// Formats one line per route and host, highest precedence first: rank, name, host, path, other conditions.
 pub fn routes_in_order(bundle: &Config) -> String {

@@ -90,6 +90,17 @@ async fn each_spelling_of_a_name_reaches_its_service_unless_a_route_matches() {
 }
 
 #[tokio::test]
+async fn a_route_for_one_name_of_a_service_takes_the_calls_to_both() {
+    let closed = |host: &str, path: &str| json!({ "match": { "hosts": [host], "path": path }, "direct_response": { "status": 403, "body": "closed" } });
+    let caller = Caller::start(json!({ "routes": [closed("shop", "/a"), closed("cart.mesh", "/a")] })).await;
+    let _shop = caller.add("shop").await;
+    for host in ["shop", "shop.mesh", "cart", "cart.mesh"] {
+        assert_eq!(caller.text(host, "/a").await, "closed", "{host}");
+    }
+    assert_eq!(caller.text("shop.mesh", "/b").await, "shop");
+}
+
+#[tokio::test]
 async fn a_tunnel_to_a_name_carries_requests_of_both_versions() {
     let caller = Caller::start(json!({})).await;
     let _shop = caller.add("shop").await;

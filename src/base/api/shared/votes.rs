@@ -43,7 +43,7 @@ pub struct HiddenPart {
     pub key: String,
     /// The setting, such as `timeout`; `null` for the whole entry.
     pub setting: Option<String>,
-    /// `shadowed`, `overridden`, `other_name`, `other_listener` or `no_sidecar`.
+    /// `shadowed`, `overridden`, `other_listener` or `no_sidecar`.
     pub cause: String,
     /// What hides it, for people.
     pub reason: String,

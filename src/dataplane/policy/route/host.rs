@@ -2,6 +2,9 @@
 
 use std::borrow::Cow;
 
+/// The end of every host that names a service.
+pub const MESH_DOMAIN: &str = ".mesh";
+
 /// Returns the host of an authority (`Host`, `:authority`) without its port. An IPv6 literal keeps its brackets, as in
 /// patterns: `[::1]:80` becomes `[::1]`.
 ///

@@ -22,7 +22,7 @@ mod table;
 
 pub use super::request::RequestView;
 pub use action::{RequestOrigin, TargetError, pick_target, redirect_location, rewrite_target};
-pub use host::{host_without_port, normalise_authority, normalise_host};
+pub use host::{MESH_DOMAIN, host_without_port, normalise_authority, normalise_host};
 pub use pattern::{CompiledPattern, Pattern};
 pub use precedence::PrecedenceRow;
 pub use replay::{Flows, RouteDestination, Routing};

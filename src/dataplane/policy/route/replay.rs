@@ -55,7 +55,12 @@ impl<'r> Routing<'r> {
 
     /// Returns the probability of each destination of a request; the sum is 1.
     fn shares(&self, sample: &Sample) -> BTreeMap<RouteDestination, f64> {
-        let found = self.table.find(&sample.view()).and_then(|index| self.routes.get(index));
+        let request = sample.view();
+        let host = match sample.named_service {
+            Some(_) => self.table.host_of_service(request.host),
+            None => request.host,
+        };
+        let found = self.table.find_for(host, &request).and_then(|index| self.routes.get(index));
         let Some(route) = found else {
             let destination = match &sample.named_service {
                 Some(service) => RouteDestination::Service(Arc::clone(service), Tags::default()),

@@ -9,7 +9,7 @@ use rustc_hash::FxHashMap;
 
 use super::{
     Action, HostPattern, MatchCriteria, OUTBOUND_LISTENER, PathPattern, RouteParams, conditions,
-    host::normalise_host,
+    host::{MESH_DOMAIN, normalise_host},
     key_lengths::key_lengths,
     precedence,
     prefix::{is_segment_boundary, prefix_key},
@@ -32,6 +32,9 @@ use crate::request::RequestView;
 ///
 /// If no route of the exact host matches a request, the routes for suffixes and then those for any host are tried.
 ///
+/// A service has two names, `pay` and `pay.mesh`, and a name without routes of its own gets those of the other. The table does
+/// that by itself for `pay.mesh`. A short name may also be a host outside the mesh, so see [`RouteTable::host_of_service`].
+///
 /// A CORS preflight gets the route of the request that it announces, if that has `cors` and so answers it. Only a route that
 /// lists `OPTIONS` takes it first.
 #[derive(Debug, Default)]
@@ -40,6 +43,8 @@ pub struct RouteTable {
     pub(super) routes: Arc<[Arc<RouteParams>]>,
     pub(super) order: Vec<precedence::RankedRoute>,
     exact: FxHashMap<Box<str>, HostRoutes>,
+    /// Maps `pay` to `pay.mesh`, if only the long name has routes.
+    long_names: FxHashMap<Box<str>, Box<str>>,
     suffix: FxHashMap<Box<str>, HostRoutes>,
     /// Distinct key lengths of `suffix`, longest first.
     suffix_lengths: Vec<usize>,
@@ -116,6 +121,14 @@ impl RouteTable {
                 list.push(entry.route);
             }
         }
+        for long_name in table.exact.keys() {
+            if let Some(name) = short_name(long_name)
+                && !table.exact.contains_key(name)
+            {
+                table.long_names.insert(name.into(), long_name.clone());
+            }
+        }
+
         table.suffix_lengths = key_lengths(&table.suffix);
         for host in table.exact.values_mut().chain(table.suffix.values_mut()).chain([&mut table.any]) {
             if let HostRoutes::Few(list) = host
@@ -164,6 +177,14 @@ impl RouteTable {
     /// Whether a route names exactly `host`, which is in lower case.
     pub fn has_host(&self, host: &str) -> bool {
         self.exact.contains_key(host)
+    }
+
+    /// Returns the host to look up for a request to `host`, which the caller knows to mean a service of the mesh.
+    pub fn host_of_service<'t>(&'t self, host: &'t str) -> &'t str {
+        if self.long_names.is_empty() {
+            return host;
+        }
+        self.long_names.get(&*normalise_host(host)).map_or(host, |long_name| long_name)
     }
 
     /// Whether the path of `request` matters: another path might select another route, or its route rewrites the path.
@@ -225,7 +246,8 @@ impl RouteTable {
         let lengths = self.suffix_lengths.iter().filter(|length| **length < host.len());
         let ends = lengths.filter_map(|length| host.get(host.len() - length..));
         let suffixes = ends.filter(|end| end.starts_with('.')).filter_map(|end| self.suffix.get(end));
-        self.exact.get(host).into_iter().chain(suffixes).chain([&self.any])
+        let exact = self.exact.get(host).or_else(|| self.exact.get(short_name(host)?));
+        exact.into_iter().chain(suffixes).chain([&self.any])
     }
 
     fn find_in_host(&self, routes: &HostRoutes, request: &RequestView<'_>) -> Option<usize> {
@@ -316,6 +338,11 @@ impl ByPath {
             PathPattern::Any => self.any.push(route),
         }
     }
+}
+
+/// Returns `pay` for `pay.mesh`. A service with a dot in its name has no short name, because that would be a host in DNS.
+fn short_name(host: &str) -> Option<&str> {
+    host.strip_suffix(MESH_DOMAIN).filter(|name| !name.contains('.') && *name != "localhost")
 }
 
 #[cfg(test)]

@@ -8,9 +8,9 @@ use outrigger_api::shared::HiddenPart;
 use outrigger_config::{ALL_SERVICES, CombinedConfig, Config, Record, RecordKind, RecordStatus, route_of};
 use outrigger_policy::{
     call::{CallKey, CallParams},
-    route::{RouteParams, RouteTable, Target, normalise_host},
+    route::{RouteParams, RouteTable, Target},
 };
-use outrigger_snapshot::{MESH_DOMAIN, recent_requests::RecentRequests};
+use outrigger_snapshot::MESH_DOMAIN;
 
 /// Tests the `changed` of `records`, which lead from `current` to `proposed`. The services are left for the receiver, who has
 /// verified them.
@@ -18,7 +18,6 @@ pub(super) fn find(
     current: &Config,
     (records, proposed): (&[Record], &CombinedConfig),
     changed: &HashSet<String>,
-    recent: &RecentRequests,
 ) -> Vec<HiddenPart> {
     let applied = records.iter().zip(&proposed.statuses);
     let applied = applied.filter(|(_, status)| matches!(status, RecordStatus::Applied(_)));
@@ -28,27 +27,11 @@ pub(super) fn find(
     }
     let (next, mut all) = (&proposed.bundle, Vec::new());
     let table = RouteTable::compile(&next.directory.routes);
-    let samples = recent.samples(table.criteria());
-    let named = samples.iter().filter(|sample| sample.named_service.is_some());
-    let called: HashSet<String> =
-        named.map(|sample| normalise_host(sample.view().host).into_owned()).collect();
     let routes: Vec<_> = next.directory.routes.iter().map(|route| &**route).collect();
     for (record, status) in &new {
         let name = &*record.name;
         let mut found = Vec::from_iter(shadow(status));
         match record.kind {
-            RecordKind::Route => {
-                let route = routes.iter().find(|route| *route.name == *name);
-                let missed =
-                    route.map(|route| next.missed_names(route, &table, |host| called.contains(host)));
-                found.extend(missed.into_iter().flatten().map(|host| {
-                    part(
-                        Cause::OtherName,
-                        None,
-                        format!("it lacks `{host}` in `match.hosts`, and callers use that name"),
-                    )
-                }));
-            }
             RecordKind::Policy if name != ALL_SERVICES => {
                 let sides = calls_of(current, name).zip(calls_of(next, name));
                 let keys: Vec<_> =
@@ -57,7 +40,7 @@ pub(super) fn find(
             }
             RecordKind::Canary => found.extend(of_canary((&table, &routes), name)),
             RecordKind::Intention | RecordKind::Limit => found.extend(of_visitors(next, record)),
-            RecordKind::Policy | RecordKind::Task => {}
+            RecordKind::Route | RecordKind::Policy | RecordKind::Task => {}
         }
         all.extend(found.into_iter().map(|one| HiddenPart { key: record.key(), ..one }));
     }

@@ -76,12 +76,16 @@ pub(super) fn captures(
     });
     let mut found: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for service in services {
-        let thief = [service.to_string(), format!("{service}.mesh")].into_iter().find_map(|host| {
-            let arrives = route_of(&now, &host)
+        let names = [service.to_string(), format!("{service}.mesh")];
+        let names_service = |route: &RouteParams| {
+            names.iter().any(|name| route.matcher.hosts.contains(&HostPattern::Exact(name.clone())))
+        };
+        let thief = names.iter().find_map(|host| {
+            let arrives = route_of(&now, host)
                 .map_or(current.directory.by_name.is_some(), |route| sends_to(route, service));
-            let route = route_of(&then, &host)
+            let route = route_of(&then, host)
                 .filter(|route| arrives && is_changed(route) && !sends_to(route, service))?;
-            (!route.matcher.hosts.contains(&HostPattern::Exact(host))).then_some(route)
+            (!names_service(route)).then_some(route)
         });
         thief.into_iter().for_each(|route| found.entry(&route.name).or_default().push(service.to_string()));
     }

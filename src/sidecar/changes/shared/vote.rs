@@ -238,8 +238,7 @@ impl Voter {
             let sides = [&running.bundle.directory, &proposed.bundle.directory];
             let flows = observed.flows(sides);
             let is_judged = changed.len() <= no_effect::MAX_ENTRIES;
-            let hidden = is_judged
-                .then(|| hidden::find(&running.bundle, (records, &proposed), changed, &self.state.recent));
+            let hidden = is_judged.then(|| hidden::find(&running.bundle, (records, &proposed), changed));
             let prediction = Prediction {
                 routes: serde_json::to_value(effect).unwrap_or_default(),
                 access,

@@ -98,6 +98,19 @@ fn the_most_specific_host_wins_whatever_the_order_of_the_file() {
 }
 
 #[test]
+fn a_name_of_a_service_without_routes_gets_those_of_its_other_name() {
+    let hosts = ["pay", "cart.mesh", "both", "both.mesh", "a.b"];
+    let table = compile(&hosts.map(|host| on(&[exact_host(host)], PathPattern::Any)));
+    let route_of_service = |host| find(&table, table.host_of_service(host), "/");
+
+    assert_eq!(["pay", "pay.mesh"].map(route_of_service), [Some(0); 2]);
+    assert_eq!(["Cart.", "cart.mesh"].map(route_of_service), [Some(1); 2]);
+    assert_eq!(["both", "both.mesh"].map(route_of_service), [Some(2), Some(3)]);
+    assert_eq!(find(&table, "cart", "/"), None, "a short name may be a host outside the mesh");
+    assert_eq!(find(&table, "a.b.mesh", "/"), None);
+}
+
+#[test]
 fn the_most_specific_path_of_a_host_wins() {
     let table = compile(&[
         on(&[], PathPattern::Any),

@@ -170,7 +170,21 @@ pub(crate) fn routed_view<'a>(
     {
         view.host = host;
     }
+
+    let routed_host = snapshot.table.host_of_service(view.host);
+    if routed_host != view.host && calls_by_short_name(snapshot, client, authority(info)) {
+        view.host = routed_host;
+    }
     view
+}
+
+/// Whether a host without a dot means the service of that name. A redirected client has found such a host in DNS, and in a
+/// pod it may be a Service of the cluster.
+fn calls_by_short_name(snapshot: &MeshSnapshot, client: &Client<'_>, authority: &str) -> bool {
+    snapshot.names.is_some()
+        && client.intercepted.is_none()
+        && is_application(client)
+        && service_port(snapshot, client, authority).is_none()
 }
 
 /// Returns `NAME` of the virtual host `NAME.mesh`, if that is the host that the client has `sent`.

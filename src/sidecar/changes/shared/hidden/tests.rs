@@ -16,7 +16,7 @@ fn reasons(listeners: &str, entries: &[(&str, &'static str)]) -> Vec<String> {
     let (last, earlier) = records.split_last().unwrap();
     let (current, proposed) = (base.overlay(earlier).bundle, base.overlay(&records));
     assert!(proposed.statuses.iter().all(|status| status.reason().is_none()), "{entries:?}");
-    let found = find(&current, (&records, &proposed), &[last.key()].into(), &RecentRequests::default());
+    let found = find(&current, (&records, &proposed), &[last.key()].into());
     let joined = total([("web", &found[..])].into_iter());
     joined.iter().map(|one| format!("{}: {}", one.setting.as_deref().unwrap_or("all"), one.reason)).collect()
 }
@@ -72,7 +72,7 @@ fn a_shadowed_route_or_rule_is_told_the_other_one() {
 }
 
 #[test]
-fn a_route_for_visitors_misses_no_name_and_hides_only_what_concerns_its_own_requests() {
+fn a_route_for_visitors_hides_only_what_concerns_its_own_requests() {
     let listeners = &format!("{CAPTURED}, http: [{{ name: public, address: '0.0.0.0:80' }}]");
     let published =
         ("routes/a", "{ listeners: [public], match: { hosts: [pay] }, service: pay, timeout: 5s }");
@@ -122,25 +122,5 @@ fn a_rule_or_limit_for_the_service_of_an_edge_is_not_for_its_visitors() {
             ["all: it does not apply to the visitors of the listener `public`"]
         );
         assert_eq!(reasons("", &[entry]), [""; 0]);
-    }
-}
-
-#[test]
-fn a_captured_caller_needs_the_long_name_in_a_route() {
-    let short = ("routes/a", "{ match: { hosts: [pay], path: /a }, service: pay }");
-    assert_eq!(
-        reasons(CAPTURED, &[short]),
-        ["all: it lacks `pay.mesh` in `match.hosts`, and callers use that name"]
-    );
-    assert!(reasons("", &[short]).is_empty());
-    assert!(
-        reasons(CAPTURED, &[("routes/b", "{ match: { hosts: [pay.mesh] }, service: pay }"), short])
-            .is_empty()
-    );
-    for route in [
-        "{ match: { hosts: [pay, '*.mesh'] }, service: pay }",
-        "{ match: { hosts: [intranet] }, service: pay }",
-    ] {
-        assert!(reasons(CAPTURED, &[("routes/a", route)]).is_empty(), "{route}");
     }
 }
