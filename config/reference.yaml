@@ -729,8 +729,8 @@ intentions:
 #   # Selects the timeouts of failure detection: `lan` for one data center, `wan` for several sites, `local` for one
 #   # machine.     restart
 #   profile: lan
-#   # The directory for this member's identity, its keyring and the addresses of some members. With `none`, the sidecar joins as a
-#   # new member after each start. If the key is not set, Outrigger prints a warning; example.     restart
+#   # Required. The directory for this member's identity, its keyring and the addresses of some members. With `none`, the sidecar
+#   # joins as a new member after each start; example.     restart
 #   data_dir: /var/lib/outrigger/mesh
 #   weight: 1 # This instance's share of the requests, relative to the other instances of its service
 #   # With `true`, a request from this machine that matches no route goes to the service that its host names. For example, the

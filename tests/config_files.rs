@@ -97,6 +97,23 @@ routes:
 }
 
 #[test]
+fn a_route_that_turns_requests_away_must_not_be_hidden_by_one_that_forwards() {
+    let file = |action: &str| {
+        with(&format!(
+            "services: {{ api: {{ endpoints: [127.0.0.1:9000] }} }}
+routes:
+  - {{ name: all, service: api, match: {{ path_prefix: / }} }}
+  - {{ {action}, match: {{ methods: [DELETE] }} }}"
+        ))
+    };
+    for action in ["direct_response: { status: 403 }", "redirect: { scheme: https }"] {
+        assert_eq!(findings_of(&file(action)), ["OR236 7:5"]);
+        assert!(parse(&file(action)).is_err());
+    }
+    assert_eq!(findings_of(&file("direct_response: { status: 200 }")), ["OR310 7:5"]);
+}
+
+#[test]
 fn one_mistake_in_a_condition_is_one_finding() {
     for condition in
         ["{ name: x-user, exakt: ada }", "{ nmae: x-user, exact: ada }", "{ name: x-user, regex: '(' }"]
@@ -805,7 +822,7 @@ fn a_token_is_never_shown_wherever_it_was_written_and_its_change_needs_a_restart
 fn quoted_lines_hide_the_secrets_that_are_written_in_the_file() {
     let key = "1a".repeat(32);
     for section in [
-        // A warning about the whole section, whose key is valid.
+        // A finding about the whole section, whose key is valid.
         format!("mesh:\n  gossip_key: {key}\n  node: web-1"),
         format!("mesh: {{ node: web-1, gossip_key: {key} }}"),
         format!("mesh: {{ node: web-1, encrypt: {key} }}"),

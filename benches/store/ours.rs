@@ -245,7 +245,7 @@ fn default_timing() -> Timing {
         "service": { "name": "bench", "address": "127.0.0.1:9" },
         "listeners": { "inbound": { "address": "127.0.0.1:0" } },
         "mtls": { "mode": "disabled" },
-        "mesh": { "node": "bench", "bind": "127.0.0.1:7946", "gossip_key": "0123456789abcdef".repeat(4) },
+        "mesh": { "node": "bench", "bind": "127.0.0.1:7946", "gossip_key": "0123456789abcdef".repeat(4), "data_dir": "none" },
         "store": { "mode": "client" },
     });
     let parsed = config::parse("defaults", &text.to_string(), &ProcessEnvironment).ok();

@@ -73,16 +73,20 @@ fn large_sizes_and_long_repetitions_are_accepted_and_shown_as_written() {
 }
 
 #[test]
-fn tags_that_are_not_announced_get_a_warning() {
+fn tags_that_cannot_be_announced_are_an_error() {
     let tagged = |count: usize, length: usize, more: &str| {
         let tags: String =
             (0..count).map(|number| format!("t{number:02}: {}, ", "x".repeat(length))).collect();
         with(&format!("{MESH}{more}")).replace("name: web,", &format!("name: web, tags: {{ {tags} }},"))
     };
     let store = "store: { mode: client, bind: 127.0.0.1:7947 }";
-    let warns = |text: &str| parse(text).expect(text).1.items().iter().any(|item| item.code.id() == "OR329");
-    assert!(!warns(&tagged(16, 1, "")) && !warns(&tagged(15, 1, store)) && !warns(&tagged(10, 45, store)));
-    assert!(warns(&tagged(17, 1, "")) && warns(&tagged(16, 1, store)) && warns(&tagged(10, 60, "")));
+    for text in [tagged(16, 1, ""), tagged(15, 1, store), tagged(10, 45, store)] {
+        valid(&text);
+    }
+    for text in [tagged(17, 1, ""), tagged(16, 1, store), tagged(10, 60, "")] {
+        let errors = parse(&text).expect_err(&text);
+        assert!(errors.items().iter().any(|item| item.message.contains("cannot be announced")), "{text}");
+    }
 }
 
 #[test]

@@ -131,7 +131,7 @@ fn mesh_config_errors_are_reported_at_their_position() {
     }
     assert_eq!(findings_of(&with_mesh("").replace("web-1", "'web 1'")), ["OR112 4:15"]);
     assert_eq!(findings_of(&with_mesh("").replace("data_dir: none", "data_dir: ''")), ["OR112 4:110"]);
-    assert_eq!(findings_of(&with_mesh("").replace(", data_dir: none", "")), ["OR307 4:7"]);
+    assert_eq!(findings_of(&with_mesh("").replace(", data_dir: none", "")), ["OR106 4:7"]);
     let unreachable = with_mesh("listeners: { inbound: { enabled: false } }")
         .replace("data_dir: none", "data_dir: none, advertise_endpoint: '10.0.0.1:1'");
     assert_eq!(findings_of(&unreachable), ["OR304 4:136"]);

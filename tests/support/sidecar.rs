@@ -419,6 +419,12 @@ fn merge(into: &mut Value, from: Value) {
 }
 
 fn write(path: &Path, config: &Value) {
+    // Most members of tests never restart, so they need no directory.
+    let mut config = config.clone();
+    if let Some(mesh) = config.get_mut("mesh").and_then(Value::as_object_mut) {
+        mesh.entry("data_dir").or_insert_with(|| "none".into());
+    }
+
     // JSON is valid YAML. Renamed into place, so that a file watcher never reads a part of it.
     let temp_path = path.with_extension("new");
     fs::write(&temp_path, format!("{config:#}\n")).expect("write the temporary config file");

@@ -138,6 +138,9 @@ codes! {
     UNKNOWN_LISTENER = "OR231", "`listeners` of a route names the listeners that serve it: `outbound`, or those under \
         `listeners.http`. One with `service` takes no routes of its own: it is a local port, whose requests are routed \
         like the application's calls to that service. Correct the name, or add the listener.";
+    HIDDEN_REJECTION = "OR236", "The route rejects or redirects requests, but another one has precedence and \
+        forwards all of them, so they would be served. The path counts before other conditions: give both routes \
+        the same kind of path, and put the narrower one first. `outrigger check --routes` prints the order.";
     UNKNOWN_ROLE = "OR240", "A rule of `intentions` refers to a role that is not defined under \
         `intentions.roles`. Without its permissions, the rule can neither allow nor deny anything. Define \
         the role, or correct the name.";
@@ -174,10 +177,6 @@ codes! {
     ADMIN_PLAINTEXT = "OR306", "The admin API does not support TLS, so anyone on the network path can read \
         the token and use it. Listen on loopback or on a Unix socket and connect through an encrypted \
         channel (an SSH tunnel, `kubectl port-forward`), or limit the address to a trusted network.";
-    NO_DATA_DIR = "OR307", "Without `mesh.data_dir` a sidecar loses its identity: after each start it joins as \
-        a new member, and the old member counts as dead until it is removed. It also loses the keyring: once \
-        `outrigger keyring rm` has removed the key in the file, the sidecar cannot rejoin. Set a directory \
-        that survives restarts, or `data_dir: none`.";
     LOOKALIKE = "OR308", "Word processors and web pages replace spaces, quotation marks and dashes with other \
         characters. They look alike, but YAML treats them as letters: `“secret”` is two letters longer than \
         `secret`. Use the ordinary character, or put the whole value between `\"` if the character is \
@@ -216,9 +215,6 @@ codes! {
         an empty prefix, which every value has.";
     EMPTY_LIST = "OR328", "An empty list is the same as a missing one: `hosts: []` matches every host. Templates \
         write such lists when a value is not set. Add an item, remove the key, or leave out the whole route.";
-    UNANNOUNCED_TAGS = "OR329", "A member announces 16 tags, of which the sidecar needs up to three for itself. The \
-        names and values of the others may have 512 bytes together. `zone` and `version` come first. Other \
-        members do not learn the rest, so subsets do not find this instance by them. Remove or shorten tags.";
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
-//! Warnings about valid settings that are probably mistakes.
+//! Findings about well-formed settings that are probably mistakes.
 
 use std::mem::discriminant;
 
 use super::{
     Config, codes,
-    report::{Finding, Report, warning},
+    report::{Finding, Report, Severity, error, warning},
     sections::routes::Routes,
     span::Span,
     tree::{Content, Kind, Node},
@@ -14,7 +14,7 @@ use outrigger_membership::core::{
     announced_tags::{MAX_TAG_BYTES, announced_tags},
     fact::MAX_TAGS,
 };
-use outrigger_policy::route::{PathPattern, RouteParams, shadowed};
+use outrigger_policy::route::{Action, PathPattern, RouteParams, shadowed};
 use outrigger_types::{ALT_ADDRESS, FEATURES, TRUST_TAG};
 
 /// Warns about unquoted scalars that YAML 1.1 parsers read differently.
@@ -67,7 +67,8 @@ fn is_octal(text: &str) -> bool {
     text.len() > 1 && text.starts_with('0') && text.bytes().all(|b| b.is_ascii_digit())
 }
 
-/// Warns about the tags of the service, at `tags`, that the other members will not learn.
+/// Rejects tags of the service, at `tags`, that the other members would not learn. Subsets and canaries would take the instance
+/// for another version.
 pub(super) fn unannounced_tags(bundle: &Config, tags: &Node, report: &mut Report) {
     let Some(mesh) = &bundle.mesh else { return };
     let holds_authority = bundle.identity.as_ref().is_some_and(
@@ -85,10 +86,10 @@ pub(super) fn unannounced_tags(bundle: &Config, tags: &Node, report: &mut Report
     let missing = wanted.iter().filter(|(name, value)| announced.get(name) != Some(value));
     let missing: Vec<&str> = missing.map(|(name, _)| name).collect();
     if !missing.is_empty() {
-        let message = format!("these tags are not announced in the mesh: {}", missing.join(", "));
+        let message = format!("these tags cannot be announced in the mesh: {}", missing.join(", "));
         let count = MAX_TAGS - own.len();
-        warning(codes::UNANNOUNCED_TAGS, tags.span, message)
-            .label("no subset can select this instance by them")
+        error(codes::OUT_OF_RANGE, tags.span, message)
+            .label("no subset could select this instance by them")
             .help(format!(
                 "keep at most {count} tags, with {MAX_TAG_BYTES} bytes of names and values together"
             ))
@@ -96,13 +97,27 @@ pub(super) fn unannounced_tags(bundle: &Config, tags: &Node, report: &mut Report
     }
 }
 
-/// Warns about routes that no request can reach.
+/// Reports the routes of a file that no request can reach. It is an error if such a route was to keep requests from a service.
 pub(super) fn shadowed_routes(routes: &Routes, report: &mut Report) {
     let route_at = |index: usize| Some((routes.params.get(index)?, *routes.spans.get(index)?));
     for (route, winner) in shadowed(routes.params.iter().map(|route| &route.matcher)) {
-        if let (Some(route), Some(winner)) = (route_at(route), route_at(winner)) {
-            shadowed_route(route, winner).add_to(report);
+        let (Some(route), Some(winner)) = (route_at(route), route_at(winner)) else { continue };
+
+        let mut finding = shadowed_route(route, winner);
+        if turns_away(route.0) && !turns_away(winner.0) {
+            finding.code = codes::HIDDEN_REJECTION;
+            finding.severity = Severity::Error;
         }
+        finding.add_to(report);
+    }
+}
+
+/// Whether `route` rejects or redirects its requests.
+fn turns_away(route: &RouteParams) -> bool {
+    match &route.action {
+        Action::Forward { .. } => false,
+        Action::Redirect(_) => true,
+        Action::Direct(response) => !response.status.is_success(),
     }
 }
 

@@ -149,7 +149,7 @@ fn a_secret_that_others_can_change_is_refused_and_one_that_they_can_read_is_warn
         "listeners": { "inbound": { "address": "127.0.0.1:0" } },
         "mtls": { "mode": "disabled" },
         "admin": { "token": secret_ref },
-        "mesh": { "join": ["127.0.0.1:7946"], "gossip_key": secret_ref },
+        "mesh": { "join": ["127.0.0.1:7946"], "gossip_key": secret_ref, "data_dir": "none" },
     });
     fs::write(&config, document.to_string()).expect("the config file can be written");
     let readers: [&[&str]; 3] = [

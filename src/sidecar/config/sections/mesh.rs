@@ -22,7 +22,7 @@ use crate::{
     fields::Fields,
     form,
     keys::keys,
-    report::{Report, error, warning},
+    report::{Report, error},
     tree::Node,
     value,
 };
@@ -40,7 +40,7 @@ const PROFILES: [(&str, Profile); 3] =
 const SRV: &str = "dns+srv:";
 
 keys! {
-    static MESH: Params = "mesh", "join: [\"10.0.0.1:7946\"], gossip_key: ${file:/etc/outrigger/gossip.key}" {
+    static MESH: Params = "mesh", "join: [\"10.0.0.1:7946\"], gossip_key: ${file:/etc/outrigger/gossip.key}, data_dir: /var/lib/outrigger/mesh" {
         "node"; aliases ["name", "node_name"],
         "cluster" => cluster: text(|node, report| form::name(node, "mesh", "", report)); aliases ["cluster_name", "datacenter"],
         "bind" => bind: ADDRESS; aliases ["address", "listen", "bind_addr", "bind_address", "port"],
@@ -219,19 +219,14 @@ fn gossip_key(fields: &Fields<'_>, report: &mut Report) -> Option<GossipKey> {
     })
 }
 
-/// Reads a directory; `none` means that nothing is stored, like a missing key, but without the warning.
+/// Reads a directory, or `none`. The key has no default: to forget everything at a restart must be a choice.
 fn data_dir(fields: &Fields<'_>, report: &mut Report) -> Option<PathBuf> {
     let Some(node) = fields.get("data_dir") else {
-        warning(
-            codes::NO_DATA_DIR,
-            fields.span,
-            "`mesh` has no `data_dir`: each start joins as a new member",
-        )
-        .label("the identity and the keyring are lost at each restart")
-        .help("add `data_dir: /var/lib/outrigger/mesh`, or `data_dir: none` if this is intended")
-        .of_mapping()
-        .add_to(report);
-        return None;
+        return error(codes::MISSING_KEY, fields.span, "`mesh` has no `data_dir`")
+            .label("each restart would lose the identity, the gossip keys and the last known rules")
+            .help("add `data_dir: /var/lib/outrigger/mesh`, or `data_dir: none` if this is intended")
+            .of_mapping()
+            .fail(report);
     };
     directory(node, report)
 }

@@ -146,7 +146,7 @@ pub(crate) fn read(
     if root.get("mesh").is_none() {
         error(codes::MISSING_KEY, fields.span, "`store` needs `mesh`")
             .label("the servers of a store find each other through the mesh")
-            .help("add `mesh: { join: [\"10.0.0.1:7946\"], gossip_key: ${file:/etc/outrigger/gossip.key} }`")
+            .help("add `mesh: { join: [\"10.0.0.1:7946\"], gossip_key: ${file:/etc/outrigger/gossip.key}, data_dir: /var/lib/outrigger/mesh }`")
             .of_mapping()
             .add_to(report);
     }
