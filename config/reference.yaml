@@ -78,6 +78,9 @@ listeners: # The ports on which the sidecar accepts traffic, and the limits for 
     # (outbound only) `tls`. For such clients, the sidecar sets X-Forwarded-For, -Proto and -Host for the application, and drops
     # the values that untrusted clients sent.     restart
     trusted_hops: 0
+    # Headers of proxies that pass as they arrive, such as `script_name` or `x-forwarded-host`. Otherwise the sidecar removes those
+    # that could change a path or host that `intentions` has judged, and all from clients outside the mesh.     restart
+    trusted_headers: []
     # clients: # Not allowed on this listener, because `intentions` says who may call
     # tls: # Not allowed on this listener, because callers use the mutual TLS of the mesh; see `mtls`
   outbound: # The listener for requests from the application to other services; see `routes`
@@ -96,6 +99,7 @@ listeners: # The ports on which the sidecar accepts traffic, and the limits for 
         - { cert_file: /etc/ssl/shop.crt, key_file: /etc/ssl/shop.key } # example
       min_version: "1.2" # The oldest accepted version of TLS
     trusted_hops: 0 # See `listeners.inbound`. A number above 0 also works without `tls`.     restart
+    trusted_headers: [] # See `listeners.http`.     restart
     # `trusted` says that only your own programs can connect. It is required with an address other than loopback, `tls`,
     # `proxy_protocol` or `trusted_hops`. For visitors, use `listeners.http`. Default: `any`; example.     restart
     clients: trusted
@@ -109,7 +113,10 @@ listeners: # The ports on which the sidecar accepts traffic, and the limits for 
       # obeys them like those of the application
       clients: any
       proxy_protocol: none # See `listeners.inbound`
-      trusted_hops: 0 # The number of proxies in front of this listener whose `X-Forwarded-*` entries count
+      trusted_hops: 0 # The number of proxies in front of this listener whose X-Forwarded-For and -Proto entries count
+      # Further headers of proxies that pass as they arrive, such as `x-forwarded-host`. List only those that the proxy in front
+      # always sets or removes
+      trusted_headers: []
       tls: # TLS for clients, who need no certificate. Default: plaintext
         # The certificates. The server name (SNI) selects one, and the first one is the default. The sidecar checks the files for
         # changes every second
@@ -523,7 +530,7 @@ services: # The destinations of routes, by name. With `mesh`, list only the serv
       # With `mesh`, the identity that the endpoints must have. It can be in another trust domain. Default: the identity of the
       # service that this section describes
       # identity: spiffe://other.mesh/service/payments
-      server_name: payments.example.com # SNI, and expected name in the certificate. Default: the host name of each endpoint; example
+      server_name: payments.example.com # SNI, and expected name in the certificate. Default: the host name or address of each endpoint; example
       ca_file: /etc/ssl/payments-ca.pem # Trusted CAs, or the server's own certificate; PEM. Default: the trust store of the system
       cert_file: /etc/outrigger/client.pem # The client certificate in PEM, followed by its chain. Required for `mutual`; example
       # The key of the client certificate in PEM; other users must not be able to change the file. Required for `mutual`; example
@@ -704,7 +711,8 @@ intentions:
     # Headers that are copied from the response of the authorization service into the request to the application. They replace the
     # client's headers of the same name. Default: none; example
     upstream_headers: [x-team]
-    client_headers: [content-type, location, set-cookie, www-authenticate] # Response headers of a rejection that are forwarded to the client
+    # Response headers of a rejection that are forwarded to the client. `set-cookie` is also forwarded if the request is allowed
+    client_headers: [content-type, location, set-cookie, www-authenticate]
     # The service is not asked about these callers (`sources`) and requests (`permissions`), which are written as in a rule that
     # allows. Default: none; example
     except: { permissions: [{ path: /healthz }, { path: /login }] }

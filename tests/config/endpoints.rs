@@ -36,7 +36,8 @@ fn a_mistake_in_an_endpoint_gets_one_error_with_its_remedy() {
         ("endpoints: [https://app1:443]", "set `tls`"),
         ("endpoints: [app1:80, APP1:80]", "duplicate endpoint"),
         ("dns: [app1:80, app2:80]", "under `endpoints`"),
-        ("endpoints: [app1:443, app2:443, 10.0.0.1:443], tls: { mode: simple }", "add `server_name`"),
+        ("endpoints: [\"unix:/run/app.sock\"], tls: { mode: simple }", "add `server_name`"),
+        ("dns: _https._tcp.api.test, tls: { mode: simple }", "add `server_name`"),
     ] {
         let errors = parse(&service(keys)).map(|_| ()).expect_err(keys);
         let text = errors.render_text(Style::Plain);

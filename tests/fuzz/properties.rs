@@ -3,6 +3,8 @@
 
 #[path = "gossip.rs"]
 mod gossip;
+#[path = "overrides.rs"]
+mod overrides;
 #[path = "queue.rs"]
 mod queue;
 #[path = "quorum.rs"]
@@ -51,6 +53,7 @@ use outrigger::{
 use self::gossip::changed;
 pub(crate) use self::{
     gossip::{gossip_envelope, gossip_message, gossip_packet},
+    overrides::overrides,
     queue::queue_link,
     quorum::{store_quorum, store_quorum_disk},
     rate_limits::demand_report,
@@ -61,7 +64,7 @@ pub(crate) use self::{
 pub(crate) type Property = (&'static str, fn(&[u8]));
 
 /// All properties.
-pub(crate) const ALL: [Property; 42] = [
+pub(crate) const ALL: [Property; 43] = [
     ("h1_head", h1_head),
     ("h1_chunked", h1_chunked),
     ("h1_guard", h1_guard),
@@ -78,6 +81,7 @@ pub(crate) const ALL: [Property; 42] = [
     ("pod_request", pod_request),
     ("first_line", first_line),
     ("path", path),
+    ("overrides", overrides),
     ("trace", trace),
     ("fields", fields),
     ("configuration", configuration),

@@ -31,6 +31,7 @@ pub(crate) struct Authority(CertifiedIssuer<'static, KeyPair>);
 pub(crate) struct CertSpec {
     pub(crate) uris: Vec<String>,
     pub(crate) names: Vec<&'static str>,
+    pub(crate) addresses: Vec<std::net::IpAddr>,
     pub(crate) not_before: SystemTime,
     pub(crate) not_after: SystemTime,
     pub(crate) usages: Vec<Usage>,
@@ -44,6 +45,7 @@ impl CertSpec {
         Self {
             uris: vec![identity(service)],
             names: Vec::new(),
+            addresses: Vec::new(),
             not_before: now - HOUR,
             not_after: now + HOUR,
             usages: vec![Usage::ServerAuth, Usage::ClientAuth],
@@ -130,7 +132,8 @@ impl Authority {
         let mut params = CertificateParams::default();
         let uris = spec.uris.iter().map(|uri| SanType::URI(uri.as_str().try_into().expect("ASCII")));
         let names = spec.names.iter().map(|name| SanType::DnsName((*name).try_into().expect("ASCII")));
-        params.subject_alt_names = uris.chain(names).collect();
+        let addresses = spec.addresses.iter().copied().map(SanType::IpAddress);
+        params.subject_alt_names = uris.chain(names).chain(addresses).collect();
         params.not_before = spec.not_before.into();
         params.not_after = spec.not_after.into();
         params.extended_key_usages.clone_from(&spec.usages);

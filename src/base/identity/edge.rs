@@ -3,12 +3,14 @@
 //! the mesh.
 
 use std::{
+    ops::RangeInclusive,
     path::PathBuf,
     sync::{Arc, Mutex, PoisonError},
+    time::SystemTime,
 };
 
 use rustls::{
-    ServerConfig,
+    ServerConfig, SignatureScheme,
     pki_types::CertificateDer,
     server::{ClientHello, ResolvesServerCert},
     sign::CertifiedKey,
@@ -23,6 +25,7 @@ use super::{
     encoded::{self, EncodedError},
     sha256,
 };
+use outrigger_rt::clock;
 use outrigger_types::Live;
 
 /// Certificates of a listener for clients outside of the mesh.
@@ -76,7 +79,34 @@ pub enum EdgeError {
 #[derive(Debug)]
 struct ServerCertificate {
     names: Vec<String>,
+    /// When all of its chain is valid.
+    period: RangeInclusive<SystemTime>,
     certified: Arc<CertifiedKey>,
+}
+
+/// What keeps a certificate from being the best for a client. The worst flaw comes first, so the least value wins.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Flaws {
+    has_unsupported_key: bool,
+    is_for_other_names: bool,
+    is_out_of_date: bool,
+    needs_wildcard: bool,
+}
+
+impl ServerCertificate {
+    /// Compares it with what a client has asked for. rustls has limited `schemes` to those of the client's cipher suites.
+    fn flaws(&self, requested: Option<&str>, schemes: &[SignatureScheme], now: SystemTime) -> Flaws {
+        let is_requested = |name: &&String| requested.is_some_and(|requested| matches_name(name, requested));
+        let is_for_other_names = !self.names.iter().any(|name| is_requested(&name));
+
+        Flaws {
+            has_unsupported_key: self.certified.key.choose_scheme(schemes).is_none(),
+            is_for_other_names,
+            // The default stays the first one: a client without a server name expects the addresses in it.
+            is_out_of_date: !is_for_other_names && !self.period.contains(&now),
+            needs_wildcard: self.names.iter().filter(is_requested).all(|name| name.starts_with('*')),
+        }
+    }
 }
 
 /// Contents of the certificate and key files.
@@ -99,13 +129,14 @@ struct SniResolver(Arc<Live<Vec<ServerCertificate>>>);
 impl ResolvesServerCert for SniResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let certificates = self.0.peek();
-        let requested = hello.server_name();
-        let fits = |one: &&ServerCertificate| {
-            requested.is_some_and(|requested| one.names.iter().any(|name| matches_name(name, requested)))
+        let now = clock::wall();
+        let flaws = |certificate: &&ServerCertificate| {
+            certificate.flaws(hello.server_name(), hello.signature_schemes(), now)
         };
+
         // A client that asked for another name rejects the certificate itself, with a better error than an alert could
-        // give.
-        certificates.iter().find(fits).or_else(|| certificates.first()).map(|one| Arc::clone(&one.certified))
+        // give. Of equal certificates, the first wins.
+        certificates.iter().min_by_key(flaws).map(|best| Arc::clone(&best.certified))
     }
 }
 
@@ -187,7 +218,11 @@ fn parse_one(files: &EdgeFiles, cert: &[u8], key: &[u8]) -> Result<ServerCertifi
     })?;
     let names = certified.cert.first().and_then(dns_names);
     let names = names.ok_or_else(|| no_certificate(EncodedError::Damaged(1)))?;
-    Ok(ServerCertificate { names, certified: Arc::new(certified) })
+
+    let chain = Validity::of_chain(&certified.cert, &[]);
+    let start = chain.iter().map(|link| link.not_before).max().unwrap_or(SystemTime::UNIX_EPOCH);
+    let end = chain.iter().map(|link| link.not_after).min().unwrap_or(SystemTime::UNIX_EPOCH);
+    Ok(ServerCertificate { names, period: start..=end, certified: Arc::new(certified) })
 }
 
 /// Returns the DNS names that a certificate is valid for.
@@ -223,6 +258,26 @@ mod tests {
         assert!(!matches_name("*.shop.example", "shop.example"));
         assert!(!matches_name("*.shop.example", "a.b.shop.example"));
         assert!(!matches_name("*.shop.example", ".shop.example"));
+    }
+
+    #[test]
+    fn a_wildcard_with_a_key_that_the_client_supports_beats_an_exact_name_without() {
+        let certificate = |name: &str, algorithm| {
+            let key = rcgen::KeyPair::generate_for(algorithm).unwrap();
+            let signed = rcgen::CertificateParams::new([name.to_owned()]).unwrap().self_signed(&key).unwrap();
+            let files = EdgeFiles { cert: PathBuf::new(), key: PathBuf::new() };
+            parse_one(&files, signed.pem().as_bytes(), key.serialize_pem().as_bytes()).unwrap()
+        };
+        let exact = certificate("www.example", &rcgen::PKCS_ED25519);
+        let wildcard = certificate("*.example", &rcgen::PKCS_ECDSA_P256_SHA256);
+
+        let is_exact_better = |schemes: &[SignatureScheme]| {
+            let [exact, wildcard] =
+                [&exact, &wildcard].map(|own| own.flaws(Some("www.example"), schemes, clock::wall()));
+            exact < wildcard
+        };
+        assert!(is_exact_better(&[SignatureScheme::ECDSA_NISTP256_SHA256, SignatureScheme::ED25519]));
+        assert!(!is_exact_better(&[SignatureScheme::ECDSA_NISTP256_SHA256]));
     }
 
     #[test]

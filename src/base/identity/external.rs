@@ -25,6 +25,7 @@ use super::{
     encoded::{self, EncodedError},
     wording,
 };
+use outrigger_types::EndpointAddress;
 
 /// TLS parameters for a service outside of the mesh.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -224,6 +225,16 @@ impl ExternalTls {
         match host.filter(|_| !self.has_name()).and_then(|host| ServerName::try_from(host.to_owned()).ok()) {
             Some(name) => Cow::Owned(Self { name, ..self.clone() }),
             None => Cow::Borrowed(self),
+        }
+    }
+
+    /// Like [`ExternalTls::to_host`]. A server without a `host` must prove its `address`.
+    pub fn to_endpoint(&self, host: Option<&str>, address: &EndpointAddress) -> Cow<'_, Self> {
+        match (host, address) {
+            (None, EndpointAddress::Tcp(address)) if !self.has_name() => {
+                Cow::Owned(Self { name: address.ip().to_canonical().into(), ..self.clone() })
+            }
+            _ => self.to_host(host),
         }
     }
 

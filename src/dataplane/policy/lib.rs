@@ -21,6 +21,7 @@ pub mod load;
 pub mod locality;
 pub mod outlier;
 pub mod overload;
+pub mod overrides;
 pub mod panic_threshold;
 pub mod percent;
 pub mod queue;

@@ -19,6 +19,14 @@ pub struct RequestView<'a> {
     pub upgrade: Option<&'a HeaderValue>,
 }
 
+/// Whether two lower-case field names are equal for a server that makes variables of them, as CGI does. PHP then writes `_` for
+/// `-` and `.`, and lighttpd for everything but letters and digits.
+#[inline]
+pub fn is_header_alias(one: &str, other: &str) -> bool {
+    let dash = |byte: u8| if byte.is_ascii_alphanumeric() { byte } else { b'-' };
+    one.len() == other.len() && one.bytes().map(dash).eq(other.bytes().map(dash))
+}
+
 /// Returns the value of the first query parameter called `name`, without decoding; empty if it has no `=`.
 pub(crate) fn query_value<'a>(query: &'a str, name: &str) -> Option<&'a str> {
     query

@@ -6,6 +6,8 @@ mod tcp;
 
 use std::{net::SocketAddr, time::Duration};
 
+use http::HeaderName;
+
 use crate::listeners::message::{HeaderCase, Http1Codec, Normalisation};
 use outrigger_identity::edge::EdgeParams;
 use outrigger_policy::limit::RateLimitParams;
@@ -140,6 +142,8 @@ pub struct ListenerParams {
     pub tls: Option<EdgeParams>,
     /// Number of trusted proxies before this one, whose `X-Forwarded-For` entries count.
     pub trusted_hops: u32,
+    /// Fields of proxies that pass as they arrive, although they can change what the application serves.
+    pub trusted_headers: Vec<HeaderName>,
     /// Whether the file says that all its clients are programs of the operator. Only for the outbound listener.
     pub has_trusted_clients: bool,
 }

@@ -287,7 +287,7 @@ pub struct ExtAuthzParams {
     pub request_headers: Vec<HeaderName>,
     /// Headers of an allowing response that are passed to the application and replace those of the client.
     pub upstream_headers: Vec<HeaderName>,
-    /// Headers of a denying response that are passed to the client.
+    /// Headers of a denying response that are passed to the client. `Set-Cookie` also counts for an allowing one.
     pub client_headers: Vec<HeaderName>,
     /// What the service is not asked about.
     pub except: Exceptions,

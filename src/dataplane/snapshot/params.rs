@@ -155,6 +155,12 @@ impl EndpointSource {
         }
     }
 
+    /// Whether the file lists the endpoints, so that each has a name or an address that its certificate can be checked for.
+    /// An address from DNS proves nothing: whoever forges the answer chooses it.
+    pub fn is_listed(&self) -> bool {
+        matches!(self, Self::Static(_) | Self::Named { .. })
+    }
+
     /// The tags of each endpoint that the file lists.
     pub fn listed_tags(&self) -> impl Iterator<Item = &Tags> {
         let of_addresses = self.addresses().iter().map(|endpoint| &endpoint.tags);

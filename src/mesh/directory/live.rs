@@ -234,11 +234,11 @@ impl LiveTable {
         let (mut before, mut has_changed) = (std::mem::take(&mut self.externals), false);
         for cluster in clusters {
             let UpstreamTlsParams::External(params) = &cluster.tls else { continue };
-            let mut entry = before.remove(&cluster.name).filter(|(known, tls)| {
-                known == params && (tls.has_name() || !cluster.source.names().is_empty())
-            });
+            let mut entry = before
+                .remove(&cluster.name)
+                .filter(|(known, tls)| known == params && (tls.has_name() || cluster.source.is_listed()));
             if !entry.as_ref().is_some_and(|(_, tls)| tls.is_current(params)) {
-                let has_names = params.server_name.is_none() && !cluster.source.names().is_empty();
+                let has_names = params.server_name.is_none() && cluster.source.is_listed();
                 match if has_names { ExternalTls::for_each_host(params) } else { ExternalTls::new(params) } {
                     Ok(tls) => (entry, has_changed) = (Some((params.clone(), Arc::new(tls))), true),
                     Err(error) if entry.is_none() => {

@@ -93,8 +93,8 @@ fn check_identity(identity: &IdentityParams, problems: &mut Problems) {
 /// Checks the TLS settings for servers outside of the mesh.
 fn check_client_tls(bundle: &Config, problems: &mut Problems) {
     for (key, params) in certificates::outside::clients(bundle) {
-        // The other clients take the server name from their URL, or from the endpoint that they check.
-        if key.starts_with("services.") && !key.ends_with(".health_check.tls") {
+        // Without a server name, a client takes it from its URL or from each endpoint.
+        if params.server_name.is_some() {
             problems.check(&key, ExternalTls::new(&params));
         } else {
             problems.check(&key, external::client_config(&params, &[]));

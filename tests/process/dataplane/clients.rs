@@ -35,7 +35,7 @@ async fn forwarded(sidecar: &Sidecar, path: &str, client: &str) -> Response {
 #[tokio::test]
 async fn limits_logs_redirects_and_cookies_follow_a_trusted_load_balancer() {
     let app = App::with_body("hello").await;
-    let sidecar = edge(&app, json!({ "trusted_hops": 1 })).await;
+    let sidecar = edge(&app, json!({ "trusted_hops": 1, "trusted_headers": ["x-forwarded-host"] })).await;
     for (client, status) in [("192.0.2.1", 200), ("192.0.2.1", 429), ("192.0.2.2", 200)] {
         assert_eq!(forwarded(&sidecar, "/limited", client).await.status, status);
     }

@@ -110,13 +110,38 @@ async fn the_certificate_is_selected_by_sni() {
         assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("hello"), "{answer}");
     }
     assert!(connect(&sidecar, "a.api.example", &shop).await.is_err());
-    // Plaintext connections are closed, and others still work.
+    // A plaintext request gets a hint, and others still work.
     let mut plain = Client::connect(sidecar.outbound()).await;
     plain.send("GET / HTTP/1.1\r\nhost: shop.example\r\n\r\n").await;
-    assert!(plain.try_response().await.is_none());
+    let hint = plain.response().await;
+    assert_eq!(
+        (hint.status, &*hint.text()),
+        (400, "this port requires TLS; use https:// instead of http://\n")
+    );
     assert!(connect(&sidecar, "shop.example", &shop).await.is_ok());
     sidecar.until_metric("outrigger_edge_tls_handshakes_total", &["result=\"ok\""], 3.0).await;
     sidecar.until_metric("outrigger_edge_tls_handshakes_total", &["result=\"plaintext\""], 1.0).await;
+}
+
+#[tokio::test]
+async fn the_best_certificate_for_a_name_wins_wherever_it_is_listed() {
+    let (folder, app) = (Directory::new(), App::with_body("hello").await);
+    let wildcard = write_cert(&folder.0, "wildcard", "*.shop.example");
+    let exact = write_cert(&folder.0, "exact", "www.shop.example");
+
+    let key = rcgen::KeyPair::generate().expect("a key");
+    let mut expired = rcgen::CertificateParams::new(["old.shop.example".to_owned()]).expect("a valid name");
+    expired.not_after = rcgen::date_time_ymd(2020, 1, 1);
+    let expired = expired.self_signed(&key).expect("a certificate");
+    fs::write(folder.0.join("expired.crt"), expired.pem()).expect("the certificate file is writable");
+    fs::write(folder.0.join("expired.key"), key.serialize_pem()).expect("the key file is writable");
+
+    let sidecar = Sidecar::start(config(&folder.0, &app, &["expired", "wildcard", "exact"])).await;
+    for (name, best) in
+        [("www.shop.example", &exact), ("a.shop.example", &wildcard), ("old.shop.example", &wildcard)]
+    {
+        assert!(connect(&sidecar, name, best).await.is_ok(), "{name}");
+    }
 }
 
 #[tokio::test]
@@ -176,10 +201,9 @@ async fn applications_learn_the_address_scheme_and_host_of_clients() {
     let trusting = with(strict.clone(), json!({ "listeners": { "outbound": { "trusted_hops": 1 } } }));
     let spoofed =
         "x-forwarded-for: 6.6.6.6, 203.0.113.7\r\nx-forwarded-proto: gopher\r\nforwarded: for=6.6.6.6\r\n";
-    for (config, address, scheme, forwarded) in [
-        (strict, "127.0.0.1", "https", None),
-        (trusting, "203.0.113.7, 127.0.0.1", "gopher", Some("for=6.6.6.6")),
-    ] {
+    for (config, address, scheme) in
+        [(strict, "127.0.0.1", "https"), (trusting, "203.0.113.7, 127.0.0.1", "http")]
+    {
         let sidecar = Sidecar::start(config).await;
         assert_eq!(
             get_status(
@@ -194,6 +218,6 @@ async fn applications_learn_the_address_scheme_and_host_of_clients() {
         assert_eq!(request.head.all("x-forwarded-for"), [address]);
         assert_eq!(request.field("x-forwarded-proto"), Some(scheme));
         assert_eq!(request.field("x-forwarded-host"), Some("shop.example"));
-        assert_eq!(request.field("forwarded"), forwarded);
+        assert_eq!(request.field("forwarded"), None);
     }
 }

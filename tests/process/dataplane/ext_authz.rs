@@ -4,14 +4,19 @@ use bytes::Bytes;
 use http::Request;
 use serde_json::{Value, json};
 
-use super::tcp::unused_endpoint;
+use super::{
+    edge_tls::{connect_to, listener, write_cert},
+    entry_points::address,
+    mtls::Pair,
+    tcp::unused_endpoint,
+};
 use crate::support::{
     App, Response, Sidecar,
     app::{Request as Seen, responder},
     get,
     http2::Http2,
     send,
-    sidecar::{api, with},
+    sidecar::{Directory, api, with},
 };
 
 /// A sidecar in front of `app` that uses `authz` for authorization.
@@ -67,8 +72,67 @@ async fn the_authz_service_gets_the_request_head_and_the_application_gets_the_au
     let request = app.only_request();
     assert_eq!(request.head.all("x-team"), ["blue"]);
     assert_eq!((request.field("x-other"), request.field("x-secret")), (None, Some("1")));
+    assert_eq!(request.head.all("x-forwarded-for"), ["127.0.0.1"]);
     assert_eq!(request.body.data, b"body");
     until_counted(&sidecar, "allow").await;
+}
+
+#[tokio::test]
+async fn the_authz_service_sees_a_visitor_as_the_application_does() {
+    let (app, authz) = (App::with_body("hello").await, App::with_body("").await);
+    let folder = Directory::new();
+    let certificate = write_cert(&folder.0, "shop", "shop.example");
+    let tls = &listener(&folder.0, &["shop"])["listeners"]["outbound"]["tls"];
+    let edge = json!({
+        "listeners": { "http": [{ "name": "public", "address": "127.0.0.1:0", "tls": tls, "trusted_hops": 1 }] },
+        "routes": [{ "listeners": ["public"], "service": "api", "rewrite": { "host": "api" } }],
+    });
+    let ext_authz =
+        json!({ "service": "authz", "timeout": "10s", "request_headers": ["cookie", "x-tenant"] });
+    let asking = json!({
+        "services": { "authz": { "endpoints": [authz.endpoint()], "tls": { "mode": "disabled" } } },
+        "intentions": { "ext_authz": ext_authz },
+    });
+    let pair = Pair::start_with(&app, edge, asking).await;
+
+    let public = address(&pair.web, "public").await;
+    let stream = connect_to(public, "shop.example", &certificate, &[b"h2"]).await.expect("TLS");
+    let request = Request::post("https://shop.example/cart")
+        .header("cookie", "a=1")
+        .header("cookie", "b=2")
+        .header("x-tenant", "mine")
+        .header("x_tenant", "other")
+        .header("x-forwarded-for", "192.0.2.7");
+    let request = request.body(Bytes::new()).expect("a valid request");
+    assert_eq!(Http2::from_stream(stream).await.send(request).await.expect("a response").status, 200);
+
+    for seen in [authz.only_request(), app.only_request()] {
+        for (name, value) in [
+            ("cookie", "a=1; b=2"),
+            ("content-length", "0"),
+            ("x-forwarded-for", "192.0.2.7, 127.0.0.1"),
+            ("x-forwarded-proto", "https"),
+            ("x-forwarded-host", "shop.example"),
+            ("x-outrigger-source", "web"),
+        ] {
+            assert_eq!(seen.head.all(name), [value], "{name}");
+        }
+        assert_eq!(seen.field("x_tenant"), None);
+    }
+}
+
+#[tokio::test]
+async fn a_cookie_that_the_authz_service_renews_reaches_the_client_before_those_of_the_application() {
+    let app = App::responding(|_: &Seen| raw_response("200 OK", "set-cookie: own=1\r\n", "hello")).await;
+    let renewal = "set-cookie: a=2\r\nset-cookie: b=2\r\ncontent-type: text/x-authz\r\n";
+    let authz = App::responding(move |_: &Seen| raw_response("200 OK", renewal, "")).await;
+
+    let response = post(&sidecar(&app, &authz, json!({})).await, "").await;
+    assert_eq!(response.head.all("set-cookie"), ["a=2", "b=2", "own=1"]);
+    assert_eq!(response.field("content-type"), None);
+
+    let withholding = sidecar(&app, &authz, json!({ "client_headers": ["location"] })).await;
+    assert_eq!(post(&withholding, "").await.head.all("set-cookie"), ["own=1"]);
 }
 
 #[tokio::test]

@@ -42,6 +42,7 @@ mod mtls_outbound;
 mod mtls_rotation;
 mod other_ports;
 mod outcomes;
+mod overrides;
 mod pipelining;
 mod protocols;
 mod queue;

@@ -244,6 +244,26 @@ async fn an_external_service_is_verified_by_its_name() {
 }
 
 #[tokio::test]
+async fn an_external_endpoint_without_a_name_is_verified_by_its_address() {
+    let caller = Caller::new().await;
+    let public = Authority::new("public");
+    caller.folder.write("public.pem", &public.root());
+    let tls = json!({ "ca_file": caller.folder.path("public.pem") });
+
+    for (address, status) in [("127.0.0.1", 200), ("127.0.0.2", 502)] {
+        let mut spec = CertSpec::for_dns_name("pay.example");
+        spec.addresses = vec![address.parse().expect("an address")];
+        let front = caller.endpoint(&public.issue(&spec)).await;
+        let sidecar = Sidecar::start(external_config(&caller.folder, &front, &tls)).await;
+        assert_eq!(get(sidecar.outbound(), "api", "/").await.status, status, "{address}");
+
+        let file = sidecar.directory().join("outrigger.yaml");
+        let checked = crate::support::sidecar::run(&["check", file.to_str().expect("a path in UTF-8")]);
+        assert!(checked.status.success(), "{checked:?}");
+    }
+}
+
+#[tokio::test]
 async fn the_mesh_ca_is_not_trusted_for_an_external_service() {
     let caller = Caller::new().await;
     let front = caller.endpoint(&caller.authority.issue(&CertSpec::for_dns_name("pay.example"))).await;

@@ -7,7 +7,7 @@ use http::{HeaderMap, Method, header};
 
 use super::{
     Action, ClaimMatch, Permission, Port, Request, RuleParams, denied_claim, denied_header::DeniedHeader,
-    normalise,
+    is_header_alias, normalise,
 };
 use crate::route::{
     self, Haystack, HeaderMatch, Needs, PathPattern, ValueMatch, host_without_port, lower_case,
@@ -81,9 +81,15 @@ pub(super) struct View<'a> {
     /// The header fields before the sidecar changed any.
     pub(super) sent: Option<&'a HeaderMap>,
     pub(super) path: normalise::PathVariants<'a>,
+    /// Whether the request only names its method, and was sent with another.
+    pub(super) is_method_named: bool,
 }
 
-impl View<'_> {
+impl<'a> View<'a> {
+    pub(super) fn new(request: &'a Request<'a>, sent: Option<&'a HeaderMap>) -> Self {
+        Self { request, sent, path: normalise::PathVariants::new(request.path), is_method_named: false }
+    }
+
     /// `None` if a rule can match without its texts.
     pub(super) fn haystack(&self) -> Option<Haystack<'_>> {
         let headers = self.request.headers.filter(|_| !self.path.has_dot_segments())?;
@@ -241,6 +247,7 @@ impl CompiledPermission {
     fn matches_target(&self, view: &View<'_>, action: Action) -> bool {
         let is_method = |method: &Method| match action {
             Action::Allow => method == view.request.method,
+            Action::Deny if self.is_exact && view.is_method_named => false,
             // Methods are case-sensitive (RFC 9110 §9.1), but some applications ignore the case.
             Action::Deny => {
                 method.as_str().eq_ignore_ascii_case(view.request.method.as_str())
@@ -352,7 +359,7 @@ fn stands_for(request: &Request<'_>, method: &Method) -> bool {
     let names = |name: &[u8]| is_head(name) || name.eq_ignore_ascii_case(method.as_str().as_bytes());
     let overrides = |headers: &HeaderMap| {
         headers.iter().any(|(name, value)| {
-            METHOD_OVERRIDES.iter().any(|known| normalise::is_header_alias(name.as_str(), known))
+            METHOD_OVERRIDES.iter().any(|known| is_header_alias(name.as_str(), known))
                 && value.as_bytes().split(|byte| *byte == b',').any(|item| names(item.trim_ascii()))
         })
     };
@@ -369,9 +376,9 @@ fn is_header_allowed(header: &HeaderMatch, request: &Request<'_>) -> bool {
         return upgrade_matches(&header.value, request.upgrade);
     }
     let Some(headers) = request.headers else { return true };
-    let mut aliases = headers.iter().filter(|(name, _)| {
-        **name != header.name && normalise::is_header_alias(name.as_str(), header.name.as_str())
-    });
+    let mut aliases = headers
+        .iter()
+        .filter(|(name, _)| **name != header.name && is_header_alias(name.as_str(), header.name.as_str()));
     route::header_matches(header, headers)
         && aliases.all(|(_, value)| value_matches(&header.value, value.as_bytes()))
 }

@@ -5,10 +5,7 @@ use std::{borrow::Cow, net::Ipv6Addr};
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
-use super::{
-    Request,
-    normalise::{is_header_alias, percent_decode_value},
-};
+use super::{Request, is_header_alias, normalise::percent_decode_value};
 use crate::route::{
     self, HeaderMatch, ValueMatch, host_without_port, lower_case, normalise_host, value_matches,
 };

@@ -13,9 +13,9 @@ mod table;
 
 pub use self::{
     lint::{overbroad_denials, shadowed_rules},
-    normalise::is_header_alias,
-    table::Policy,
+    table::{JudgedParts, Policy},
 };
+pub use super::request::is_header_alias;
 
 use std::sync::Arc;
 

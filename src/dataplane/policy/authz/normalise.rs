@@ -1,16 +1,8 @@
 //! Path normalisation for authorization. Some servers decode percent-escapes, ignore path parameters (`;v=1`), merge
 //! slashes and treat backslashes as slashes; others use the path as sent. A sidecar cannot know which kind its
-//! application is, so rules are matched against all interpretations. Field names have two interpretations as well.
+//! application is, so rules are matched against all interpretations.
 
 use std::{borrow::Cow, cell::OnceCell};
-
-/// Whether two lower-case field names are equal for a server that makes variables of them, as CGI does. PHP then writes `_` for
-/// `-` and `.`, and lighttpd for everything but letters and digits.
-#[inline]
-pub fn is_header_alias(one: &str, other: &str) -> bool {
-    let dash = |byte: u8| if byte.is_ascii_alphanumeric() { byte } else { b'-' };
-    one.len() == other.len() && one.bytes().map(dash).eq(other.bytes().map(dash))
-}
 
 /// All interpretations of a path.
 pub(super) struct PathVariants<'a> {

@@ -3,16 +3,18 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use http::{HeaderMap, HeaderValue, Method};
+use http::{HeaderMap, HeaderValue, Method, header};
 use rustc_hash::FxHashMap;
 use xxhash_rust::xxh64::xxh64;
 
 use super::{
-    Action, Decision, EnforcementMode, Exceptions, Intentions, Port, Reason, Request, RuleSource,
+    Action, Decision, EnforcementMode, Exceptions, Intentions, Port, Reason, Request, RuleParams, RuleSource,
     condition::{CompiledRule, ExceptedRequests, View},
-    normalise::PathVariants,
 };
-use crate::route::{Shortlist, key_lengths};
+use crate::{
+    overrides::MethodSet,
+    route::{Shortlist, key_lengths},
+};
 use outrigger_types::{
     NamespacePattern, SpiffeId, TrustDomain,
     kubernetes::{is_of_cluster, namespace_of},
@@ -29,6 +31,7 @@ pub struct Policy {
     default_action: Action,
     is_configured: bool,
     denies_by_header: bool,
+    judged_parts: JudgedParts,
     fingerprint: u64,
     names: Vec<Arc<str>>,
     deny: BySource<CompiledRule>,
@@ -39,6 +42,29 @@ pub struct Policy {
     ports: Vec<u16>,
     /// What external authorization is not asked about.
     exempt: Option<Box<(BySource<()>, ExceptedRequests)>>,
+}
+
+/// The parts of a request on which some rule has a condition.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct JudgedParts {
+    /// Its method.
+    pub method: bool,
+    /// Its path.
+    pub path: bool,
+    /// Its host.
+    pub host: bool,
+}
+
+impl JudgedParts {
+    fn of(rules: &[RuleParams]) -> Self {
+        let mut parts = Self::default();
+        for (permission, _) in rules.iter().flat_map(RuleParams::all_permissions) {
+            parts.method |= !permission.methods.is_empty();
+            parts.path |= permission.path.is_selective();
+            parts.host |= permission.headers.iter().any(|condition| condition.name == header::HOST);
+        }
+        parts
+    }
 }
 
 impl Policy {
@@ -76,6 +102,7 @@ impl Policy {
             denies_by_header: rules.iter().any(|rule| {
                 rule.all_permissions().any(|(one, action)| action == Action::Deny && !one.headers.is_empty())
             }),
+            judged_parts: JudgedParts::of(rules),
             fingerprint: xxh64(format!("{intentions:?} {trust_domain}").as_bytes(), 0),
             names: rules.iter().map(|rule| Arc::clone(&rule.name)).collect(),
             deny: table(Action::Deny),
@@ -144,8 +171,32 @@ impl Policy {
     /// Like [`Policy::decide`]. Rules that deny also see the fields that the client has `sent`, of which the sidecar
     /// removes or replaces some; rules that allow only see what the application gets.
     pub fn decide_as_sent(&self, request: &Request<'_>, sent: Option<&HeaderMap>) -> Decision {
-        let view = View { request, sent, path: PathVariants::new(request.path) };
-        self.evaluate(request.source, request.port, Some(&view))
+        self.evaluate(request.source, request.port, Some(&View::new(request, sent)))
+    }
+
+    /// Checks a request with each of the methods that it names in place of its own. Returns the first that is denied.
+    pub fn deny_named(
+        &self,
+        request: &Request<'_>,
+        sent: Option<&HeaderMap>,
+        named: MethodSet,
+    ) -> Option<(Method, Decision)> {
+        if named.is_empty() || !self.judged_parts.method {
+            return None;
+        }
+
+        named.methods().find_map(|method| {
+            let request = Request { method: &method, ..*request };
+            let view = View { is_method_named: true, ..View::new(&request, sent) };
+            let decision = self.evaluate(request.source, request.port, Some(&view));
+            (decision.action == Action::Deny).then(|| (method.clone(), decision))
+        })
+    }
+
+    /// The parts of a request on which some rule has a condition.
+    #[inline]
+    pub fn judged_parts(&self) -> JudgedParts {
+        self.judged_parts
     }
 
     /// Whether external authorization is not asked about anything that `source` sends.
@@ -158,8 +209,7 @@ impl Policy {
     /// Whether external authorization is not asked about `request`.
     pub fn is_exempt(&self, request: &Request<'_>) -> bool {
         self.exempt.as_ref().is_some_and(|exempt| {
-            self.is_exempt_source(request.source)
-                || exempt.1.include(&View { request, sent: None, path: PathVariants::new(request.path) })
+            self.is_exempt_source(request.source) || exempt.1.include(&View::new(request, None))
         })
     }
 
@@ -214,7 +264,7 @@ impl Policy {
         let host = &HeaderValue::from_static("");
         let request =
             &Request { source, port, method, path, headers: None, host, upgrade: None, claims: None };
-        let view = View { request, sent: None, path: PathVariants::new(path) };
+        let view = View::new(request, None);
         let has =
             |action, result| self.has_rule(action, source, port, |rule| rule.matches_target(&view) == result);
         if has(Action::Deny, Some(true)) {
@@ -228,7 +278,7 @@ impl Policy {
 
     /// Whether an allow rule matches the request and lists its method, which a rule for all methods does not.
     pub fn allows_method_by_name(&self, request: &Request<'_>) -> bool {
-        let view = View { request, sent: None, path: PathVariants::new(request.path) };
+        let view = View::new(request, None);
         self.has_rule(Action::Allow, request.source, request.port, |rule| rule.names_method(&view))
     }
 

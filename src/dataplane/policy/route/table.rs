@@ -16,7 +16,7 @@ use super::{
     preflight::{Announced, Fit},
     shortlist::{Haystack, Needs, Shortlist},
 };
-use crate::request::RequestView;
+use crate::{overrides::MethodSet, request::RequestView};
 
 /// The compiled routes of one listener. That of the outbound listener also holds the tables of the others.
 ///
@@ -51,6 +51,7 @@ pub struct RouteTable {
     any: HostRoutes,
     criteria: MatchCriteria,
     has_cors: bool,
+    reads_methods: bool,
     /// By the name of their listener.
     published: Vec<(Box<str>, RouteTable)>,
 }
@@ -103,6 +104,7 @@ impl RouteTable {
             criteria: MatchCriteria::of(own().map(|route| &route.matcher)),
             routes: Arc::clone(routes),
             has_cors: own().any(|route| route.traffic.cors.is_some()),
+            reads_methods: own().any(|route| !route.matcher.methods.is_empty()),
             ..Self::default()
         };
         // Inserting in order of precedence keeps every list in that order.
@@ -167,6 +169,28 @@ impl RouteTable {
             return found;
         }
         self.find_for_preflight(&host, request).or(found)
+    }
+
+    /// Whether a route has a condition on the method.
+    pub fn reads_methods(&self) -> bool {
+        self.reads_methods
+    }
+
+    /// Whether each of `methods` would take `request` to the services that it reaches with its own, by the same rewrite.
+    /// That holds if it reaches none.
+    pub fn forwards_alike(&self, request: &RequestView<'_>, methods: MethodSet) -> bool {
+        let action = |request: &RequestView<'_>| self.find(request).map(|index| &self.routes[index].action);
+        let Some(Action::Forward { targets, rewrite }) = action(request) else { return true };
+
+        methods.methods().all(|method| {
+            let named = RequestView { method: &method, ..*request };
+            let Some(Action::Forward { targets: named_targets, rewrite: named_rewrite }) = action(&named)
+            else {
+                return false;
+            };
+            named_rewrite == rewrite
+                && targets.iter().all(|own| named_targets.iter().any(|other| other.service == own.service))
+        })
     }
 
     /// Returns the route at `index` of the compiled slice.

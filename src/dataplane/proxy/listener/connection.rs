@@ -194,7 +194,7 @@ pub(super) async fn arrive_at_entry_point(
             (peer, has_tls_before) = (origin.source, has_tls);
         }
         let stream = match &entry.edge {
-            Some(edge) => tls::terminate(edge, &limits, stream, peer).await?,
+            Some(edge) => tls::terminate(&worker, edge, &limits, stream, peer).await?,
             None => Stream::Tcp(stream),
         };
         Some((peer, Identified { has_tls_before, ..Identified::anonymous(stream) }))

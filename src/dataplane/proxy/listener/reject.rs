@@ -1,5 +1,5 @@
 //! Replies to clients whose connections are rejected before a request is served: connections above the limit, and
-//! plaintext HTTP on a port that requires mutual TLS.
+//! plaintext HTTP on a port that requires TLS.
 
 use std::{io, net::SocketAddr, rc::Rc, time::Duration};
 
@@ -29,7 +29,8 @@ const OVERLOAD_HEAD: &str = "HTTP/1.1 503 Service Unavailable\r\n\
     retry-after: 1\r\n\
     content-length: 0\r\n\
     connection: close\r\n";
-const NO_TLS: &str = "this port requires mutual TLS; connect through a sidecar\n";
+const NO_MUTUAL_TLS: &str = "this port requires mutual TLS; connect through a sidecar\n";
+const NO_TLS: &str = "this port requires TLS; use https:// instead of http://\n";
 
 /// Maximum number of connections above the limit that get a response at the same time, per worker; further ones are
 /// closed without one.
@@ -84,35 +85,48 @@ async fn reply(stream: &mut TcpStream, response: &str) {
     let _ = timeout(IO_TIMEOUT, send).await;
 }
 
-/// Tells a plaintext HTTP client that the inbound listener requires mutual TLS, and logs its request.
-pub(super) async fn reply_tls_required(worker: &Worker, mut stream: TcpStream, peer: SocketAddr) {
+/// Tells a plaintext HTTP client that a listener on `side` requires TLS, and logs its request.
+pub(super) async fn reply_tls_required(
+    worker: &Worker,
+    side: Direction,
+    mut stream: TcpStream,
+    peer: SocketAddr,
+) {
+    let (hint, mark) = match side {
+        Direction::Inbound => (NO_MUTUAL_TLS, ""),
+        Direction::Outbound => (NO_TLS, "x-outrigger-listener: outbound\r\n"),
+    };
     let started = clock::now();
     let mut bytes = Vec::new();
     // At the timeout, the response is based on the data received so far.
     let _ = timeout(IO_TIMEOUT, read_head(&mut stream, &mut bytes)).await;
     let head = RejectedHead::parse(&bytes);
-    let mut ids: HeaderMap = head.request_ids.iter().map(|id| (REQUEST_ID, id.clone())).collect();
+    let mut ids = HeaderMap::new();
+    // A visitor does not choose the ID in the log.
+    if side == Direction::Inbound {
+        ids.extend(head.request_ids.iter().map(|id| (REQUEST_ID, id.clone())));
+    }
     let wall = worker.wall_at(clock::now());
     let id = request_id::ensure(&mut ids, wall, &mut worker.rng.borrow_mut());
     let text = format!(
         "HTTP/1.1 400 Bad Request\r\n\
          proxy-status: outrigger; error=tls_certificate_error; details=\"plaintext\"\r\n\
          x-outrigger-flag: bad_request\r\n\
-         x-request-id: {}\r\n\
+         {mark}x-request-id: {}\r\n\
          content-type: text/plain\r\n\
          content-length: {}\r\n\
-         connection: close\r\n\r\n{NO_TLS}",
+         connection: close\r\n\r\n{hint}",
         String::from_utf8_lossy(id.as_bytes()),
-        NO_TLS.len()
+        hint.len()
     );
     reply(&mut stream, &text).await;
 
     let now = clock::now();
     let failure = Failure { hop: Hop::Client, reason: "plaintext" };
-    let (status, flag, duration, sent) = (400, Flag::BadRequest, now.since(started), NO_TLS.len() as u64);
-    let metrics = worker.snapshot.load().unrouted.for_direction(Direction::Inbound).begin_request();
+    let (status, flag, duration, sent) = (400, Flag::BadRequest, now.since(started), hint.len() as u64);
+    let metrics = worker.snapshot.load().unrouted.for_direction(side).begin_request();
     metrics.observe(&RequestOutcome {
-        source: worker.anonymous_label(Direction::Inbound),
+        source: worker.anonymous_label(side),
         method: &Method::from_bytes(head.method.as_bytes()).unwrap_or_default(),
         status,
         flag,
@@ -121,13 +135,14 @@ pub(super) async fn reply_tls_required(worker: &Worker, mut stream: TcpStream, p
         overhead: None,
         request_bytes: 0,
         trace: None,
-        is_judged: true,
+        // Any visitor can cause it.
+        is_judged: side == Direction::Inbound,
         response_bytes: sent,
     });
     metrics.record_failure(failure.hop, failure.reason);
     worker.access_log.borrow_mut().record(&AccessRecord {
         at: worker.wall_at(now),
-        direction: Direction::Inbound,
+        direction: side,
         method: &head.method,
         host: head.host.as_bytes(),
         path: &head.path,

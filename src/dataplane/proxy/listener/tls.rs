@@ -78,7 +78,7 @@ pub(super) async fn identify(
 ) -> Option<Identified> {
     // Boxed, so that the future of every connection does not include the size of a handshake.
     if let Some(edge) = worker.edge.as_ref().filter(|_| side == Direction::Outbound) {
-        return Box::pin(terminate(edge, limits, stream, peer)).await.map(Identified::anonymous);
+        return Box::pin(terminate(worker, edge, limits, stream, peer)).await.map(Identified::anonymous);
     }
     let Some(security) = worker.mesh_tls_for(limits, side) else {
         return Some(Identified::anonymous(Stream::Tcp(stream)));
@@ -179,7 +179,7 @@ async fn authenticate(
     note_rejection(worker, peer, port, first);
     if is_http {
         // Boxed, as above.
-        Box::pin(reject::reply_tls_required(worker, stream, peer)).await;
+        Box::pin(reject::reply_tls_required(worker, Direction::Inbound, stream, peer)).await;
     }
     None
 }
@@ -282,15 +282,27 @@ async fn handshake(
 /// Performs a TLS handshake with a client outside of the mesh, without a client certificate. Returns `None` if it
 /// fails, which is counted. Takes at most the handshake timeout.
 pub(super) async fn terminate(
+    worker: &Worker,
     edge: &Edge,
     limits: &ListenersParams,
     stream: TcpStream,
     peer: SocketAddr,
 ) -> Option<Stream> {
-    if let Err(reason) = first_byte(&stream, limits.header_timeout).await {
-        edge.metrics.record_edge_handshake(reason.as_str(), Duration::ZERO);
-        return None;
+    match first_byte(&stream, limits.header_timeout).await {
+        // The first letter of a method: somebody has typed `http://`.
+        Ok(first) if first.is_ascii_uppercase() => {
+            edge.metrics.record_edge_handshake(TlsRefusal::Plaintext.as_str(), Duration::ZERO);
+            // Boxed, so that the future of every handshake does not include its size.
+            Box::pin(reject::reply_tls_required(worker, Direction::Outbound, stream, peer)).await;
+            return None;
+        }
+        Ok(_) => {}
+        Err(reason) => {
+            edge.metrics.record_edge_handshake(reason.as_str(), Duration::ZERO);
+            return None;
+        }
     }
+
     let started = clock::now();
     let limit = edge.handshakes.timeout(limits.mtls.handshake_timeout);
     let handshake = async {

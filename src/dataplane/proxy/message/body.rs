@@ -16,6 +16,7 @@ use http_body::{Body, Frame, SizeHint};
 
 use super::{
     arena,
+    body_guard::Forbidden,
     client_body::ClientBody,
     error::{BoxError, causes},
     headers,
@@ -76,10 +77,16 @@ pub(crate) enum UploadFault {
     Broken,
     /// Larger than the route permits.
     TooLarge,
+    /// It names a method with which the request is not allowed.
+    ForbiddenMethod,
 }
 
 impl UploadFault {
     pub(crate) fn from_error(error: &BoxError) -> Self {
+        if error.downcast_ref::<Forbidden>() == Some(&Forbidden::Method) {
+            return Self::ForbiddenMethod;
+        }
+
         let is_timeout = |error: &io::Error| error.kind() == io::ErrorKind::TimedOut;
         let timed_out = causes(&**error).filter_map(|error| error.downcast_ref()).any(is_timeout);
         if timed_out { Self::TimedOut } else { Self::Broken }

@@ -6,17 +6,18 @@
 use std::{
     pin::Pin,
     rc::Rc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
 use bytes::Bytes;
 use http::Version;
-use http_body::{Body, SizeHint};
+use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use tokio::time::Sleep;
 
 use super::{
+    body_guard::{BodyGuard, Form},
     error::BoxError,
     expectation::Expectation,
     framing::{ConnState, Linger},
@@ -24,7 +25,7 @@ use super::{
     incoming::{Incoming, PolledFrame},
     interim::InterimSink,
 };
-use outrigger_policy::queue::GO_AHEAD_AFTER;
+use outrigger_policy::{overrides::RequestLine, queue::GO_AHEAD_AFTER};
 use outrigger_snapshot::listeners::message::HeaderCase;
 
 /// How long an endpoint has to answer `Expect: 100-continue` before the proxy does. Many ignore it, and clients wait for
@@ -34,6 +35,9 @@ const CONTINUE_AFTER: Duration = Duration::from_millis(500);
 /// Request body from a client.
 pub(crate) struct ClientBody {
     incoming: Incoming,
+    /// A piece that was taken from `incoming`, and is not passed on yet.
+    ahead: Bytes,
+    guard: Option<Box<BodyGuard>>,
     is_http2: bool,
     /// Set while the client waits for a 100.
     waiting: Option<Box<Waiting>>,
@@ -58,7 +62,15 @@ impl ClientBody {
     }
 
     pub(crate) fn new(incoming: Incoming, version: Version) -> Self {
-        Self { incoming, is_http2: version == Version::HTTP_2, waiting: None, go_ahead: None, taken: 0 }
+        Self {
+            incoming,
+            ahead: Bytes::new(),
+            guard: None,
+            is_http2: version == Version::HTTP_2,
+            waiting: None,
+            go_ahead: None,
+            taken: 0,
+        }
     }
 
     /// Records that `client` waits for a 100, which it gets when the body is read.
@@ -81,6 +93,64 @@ impl ClientBody {
     pub(crate) fn forward_expectation(&mut self) -> bool {
         self.waiting.as_mut().map(|waiting| waiting.is_forwarded = true).is_some()
     }
+
+    /// Makes the body fail before it has named a method that the judge of `form` does not allow.
+    pub(crate) fn judge_form(&mut self, form: Form) {
+        self.guard.get_or_insert_default().form = Some(form);
+    }
+
+    /// Makes the body fail if it begins like a request.
+    pub(crate) fn forbid_request(&mut self) {
+        self.guard.get_or_insert_default().start = Some(RequestLine::default());
+    }
+
+    /// Reads the first piece of an unread body for [`Self::ahead`]. The body still begins with it.
+    pub(crate) fn poll_read_ahead(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let announced = self.incoming.size_hint();
+        match ready!(Pin::new(&mut self.incoming).poll_frame(cx)) {
+            Some(Ok(frame)) if frame.is_data() => self.ahead = frame.into_data().unwrap_or_default(),
+            // The body has ended or failed before its first byte. Its reader reports that.
+            other => self.incoming.put_back(other.into_iter().collect(), announced, true),
+        }
+        Poll::Ready(())
+    }
+
+    /// Returns the piece that was read ahead.
+    pub(crate) fn ahead(&self) -> &[u8] {
+        &self.ahead
+    }
+
+    #[inline]
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> PolledFrame {
+        if self.ahead.is_empty() {
+            return Pin::new(&mut self.incoming).poll_frame(cx);
+        }
+        Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.ahead)))))
+    }
+
+    /// Like [`Self::poll_next`]. A piece that waits for its verdict, or has failed, stays in `ahead`, so that the body
+    /// does not look complete.
+    #[inline(never)]
+    fn poll_guarded(&mut self, guard: &mut BodyGuard, cx: &mut Context<'_>) -> PolledFrame {
+        if guard.is_open() {
+            let frame = ready!(self.poll_next(cx));
+            let Some(piece) = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()) else {
+                return Poll::Ready(frame);
+            };
+            if !piece.is_empty() {
+                guard.inspect(piece);
+            }
+            if guard.is_open() {
+                return Poll::Ready(frame);
+            }
+            self.ahead = piece.clone();
+        }
+
+        match ready!(guard.poll_verdict(cx)) {
+            Ok(()) => self.poll_next(cx),
+            Err(forbidden) => Poll::Ready(Some(Err(forbidden.into()))),
+        }
+    }
 }
 
 impl Body for ClientBody {
@@ -89,7 +159,14 @@ impl Body for ClientBody {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> PolledFrame {
         let this = self.get_mut();
-        let mut polled = Pin::new(&mut this.incoming).poll_frame(cx);
+        let mut polled = match this.guard.take() {
+            None => this.poll_next(cx),
+            Some(mut guard) => {
+                let polled = this.poll_guarded(&mut guard, cx);
+                this.guard = Some(guard);
+                polled
+            }
+        };
         if this.is_http2
             && let Poll::Ready(Some(Ok(frame))) = &mut polled
             && let Some(trailers) = frame.trailers_mut()
@@ -120,11 +197,16 @@ impl Body for ClientBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.incoming.is_end_stream()
+        self.ahead.is_empty() && self.incoming.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.incoming.size_hint()
+        let rest = self.incoming.size_hint();
+        if self.ahead.is_empty() {
+            return rest;
+        }
+        rest.exact()
+            .map_or_else(SizeHint::default, |rest| SizeHint::with_exact(rest + self.ahead.len() as u64))
     }
 }
 

@@ -437,15 +437,19 @@ fn clean_underscores(headers: &mut HeaderMap, policy: Underscores) -> Result<(),
     Ok(())
 }
 
-/// Returns the fields that belong to an HTTP/1 connection and not to the request. `is_chunked` is for a body of unknown length.
+/// Returns the fields that belong to an HTTP/1 connection and not to the request. `is_chunked` is for a body of unknown length,
+/// and `is_last` for a request after which the endpoint is to close the connection.
 pub(crate) fn connection_fields<'a>(
     host: &'a [u8],
     upgrade: Option<&'a Upgrade>,
     wants_trailers: bool,
     is_chunked: bool,
+    is_last: bool,
 ) -> [OwnField<'a>; 4] {
     let (connection, option): (_, OwnField<'_>) = match upgrade {
         Some(upgrade) => (Some("upgrade"), Some((header::UPGRADE, upgrade.protocol.as_bytes()))),
+        // Alone, because some servers compare the whole field.
+        None if is_last => (Some("close"), wants_trailers.then_some((header::TE, &b"trailers"[..]))),
         // Many servers only send trailers to clients that ask for them; TE is hop-by-hop and must be listed (RFC 9110
         // §10.1.4).
         None if wants_trailers => (Some("te"), Some((header::TE, b"trailers"))),

@@ -12,7 +12,7 @@ pub(crate) const FORWARDED_CLIENT_CERT: HeaderName = HeaderName::from_static("x-
 /// Number of the sender's attempt; sent from the second one on.
 const ATTEMPT: HeaderName = HeaderName::from_static("x-outrigger-attempt");
 /// Name of the caller's service.
-pub(super) const SOURCE: HeaderName = HeaderName::from_static("x-outrigger-source");
+pub(crate) const SOURCE: HeaderName = HeaderName::from_static("x-outrigger-source");
 /// Protocol of the client, for requests that are sent over HTTP/2.
 pub(super) const CARRIED: HeaderName = HeaderName::from_static("x-outrigger-carried");
 const CARRIED_HTTP1: HeaderValue = HeaderValue::from_static("http/1.1");

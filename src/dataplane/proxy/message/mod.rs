@@ -6,6 +6,7 @@ pub mod path;
 pub(super) mod abandoned;
 mod arena;
 pub(super) mod body;
+pub(super) mod body_guard;
 pub(super) mod client_body;
 pub(super) mod date;
 pub(super) mod deadline;

@@ -4,7 +4,7 @@ use http::{HeaderMap, HeaderValue, header, request::Parts};
 
 use super::{
     client_request::Client,
-    record::forwarded,
+    record::forwarded::{self, ClientOrigin},
     route::{ambiguous_path, passed_on},
 };
 use crate::message::{
@@ -44,11 +44,8 @@ pub(super) fn head(
     if let Some([certificate, service]) = caller {
         hints::set_caller(&mut head.headers, certificate, service);
     } else if let Some(hops) = client.trusted_hops() {
-        let peer = client.ip.to_canonical();
-        forwarded::set_headers(&mut head.headers, peer, client.is_https, &info.authority, hops);
-        if client.entry.is_some_and(|entry| !entry.requires_proxy_header && hops == 0) {
-            forwarded::set_plaintext_unless_known(&mut head.headers);
-        }
+        let peer = ClientOrigin { ip: client.ip.to_canonical(), is_https: client.is_https };
+        forwarded::set_headers(&mut head.headers, peer, &info.authority, hops, client.trusted_headers());
     }
     Ok(info)
 }

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use http::request::Parts;
+use http::{HeaderName, HeaderValue, request::Parts};
 
 use crate::{
     context::{Carriage, Downstream, intercepted::Intercepted, last_pods::LastPods, resolved::ResolvedHosts},
@@ -20,6 +20,10 @@ pub(crate) struct ClientRequest {
     pub(super) info: RequestInfo,
     pub(super) body: ClientBody,
     pub(super) record: Box<RequestRecord>,
+    /// Whether it must be the last request on an HTTP/1 connection to its endpoint; see `admit::unread_body`.
+    pub(super) closes_connection: bool,
+    /// The cookies that the authorizer has set when it allowed the request.
+    pub(super) authorizer_cookies: Vec<HeaderValue>,
 }
 
 /// What decisions about a request read of its connection. Unlike [`Downstream`], it also exists in a dry run.
@@ -52,6 +56,15 @@ impl Client<'_> {
     #[inline]
     pub(super) fn trusted_hops(&self) -> Option<usize> {
         self.entry.map_or_else(|| self.limits.trusted_hops(self.side), EntryPointParams::trusted_hops)
+    }
+
+    /// The fields of proxies that its listener passes on as they arrive.
+    pub(super) fn trusted_headers(&self) -> &[HeaderName] {
+        match (self.entry, self.limits.listener(self.side)) {
+            (Some(entry), _) => &entry.trusted_headers,
+            (None, Some(listener)) => &listener.trusted_headers,
+            (None, None) => &[],
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderValue, StatusCode, header, request::Parts};
 
 pub use super::admit::Check;
 use super::{
-    admit::{authorize, jwt, limits},
+    admit::{authorize, jwt, limits, overrides},
     clean,
     client_request::{Client, authority, view},
     forward::{self, canary, idempotency, probe, session},
@@ -27,6 +27,7 @@ use outrigger_policy::{
     balance::{Candidate as _, HashOn, hash_key},
     cors::is_preflight,
     fault::Fault,
+    overrides::methods_in_head,
     route::RouteParams,
 };
 use outrigger_rt::clock;
@@ -125,6 +126,9 @@ impl<'a> DryRun<'a> {
         let identity = service.as_ref().map(|service| [&certificate, service]);
         let info = clean::head(snapshot, &client, identity, None, &mut head)
             .map_err(|refused| (refused.status, refused.reason))?;
+        if side == Direction::Inbound {
+            overrides::remove(snapshot, &client, &mut head, &info.authority);
+        }
         Ok(Self { snapshot, listeners, side, entry, caller, sent, head, info })
     }
 
@@ -181,7 +185,22 @@ impl<'a> DryRun<'a> {
         let claims = token.as_ref().ok().and_then(Option::as_ref).map(|token| &*token.claims);
         let request = authorize::rule_view((self.caller, port), &self.head, &self.info, claims);
         let decision = inbound.authz.decide_as_sent(&request, Some(&self.sent));
+        let decision =
+            authorize::with_named_methods(decision, &inbound.authz, &request, &self.head, Some(&self.sent));
         (token.map(|token| token.is_some()), decision)
+    }
+
+    /// Whether a visitor names a method with which the routes would not forward the request to the same service.
+    pub fn names_unrouted_method(&self) -> bool {
+        let resolved = ResolvedHosts::default();
+        let client = Client { entry: self.entry, ..application(self.listeners, &resolved) };
+        if self.side == Direction::Inbound || client.trusted_hops().is_none() {
+            return false;
+        }
+
+        let request = view(&self.head, &self.info);
+        let table = client.table(self.snapshot);
+        table.is_some_and(|table| !table.forwards_alike(&request, methods_in_head(&self.head)))
     }
 
     /// Whether external authorization is not asked about it.

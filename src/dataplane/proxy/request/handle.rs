@@ -14,7 +14,7 @@ use http::{Method, Request, Response, Version, request::Parts};
 use http_body::Body as _;
 
 use super::{
-    admit::{admit, authorize, stand_in},
+    admit::{admit, authorize, ext_authz, stand_in},
     clean,
     client_request::ClientRequest,
     forward::{connect, cors, forward, idempotency, probe},
@@ -108,13 +108,18 @@ pub(crate) async fn serve(downstream: Rc<Downstream>, request: Request<Incoming>
     };
     // A long request must not keep an old configuration in memory.
     drop(snapshot);
-    if let Some(params) = &route.traffic.cors {
-        return boxed(|| cors::serve(&route, params, request)).await;
+    let cookies = std::mem::take(&mut request.authorizer_cookies);
+    let mut response = if let Some(params) = &route.traffic.cors {
+        boxed(|| cors::serve(&route, params, request)).await
+    } else if let Some(params) = idempotency::params_for(&route, &request) {
+        boxed(|| idempotency::serve(route, request, params)).await
+    } else {
+        forward(&route, request).await
+    };
+    if !cookies.is_empty() {
+        ext_authz::set_cookies(cookies, response.headers_mut());
     }
-    match idempotency::params_for(&route, &request) {
-        None => forward(&route, request).await,
-        Some(params) => boxed(|| idempotency::serve(route, request, params)).await,
-    }
+    response
 }
 
 /// Returns the request for the phases that follow, or what answers it instead.
@@ -131,7 +136,17 @@ fn begin(
             if let Incoming::Http2(body) = body.incoming() {
                 body.client().inspect(|stream| stream.hints.get().add_to(&mut info.hints));
             }
-            Ok(Box::write(Box::new_uninit(), ClientRequest { head, info, body, record }))
+            Ok(Box::write(
+                Box::new_uninit(),
+                ClientRequest {
+                    head,
+                    info,
+                    body,
+                    record,
+                    closes_connection: false,
+                    authorizer_cookies: Vec::new(),
+                },
+            ))
         }
         Ok(None) => {
             let snapshot = Arc::clone(snapshot);

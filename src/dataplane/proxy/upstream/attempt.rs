@@ -47,6 +47,8 @@ pub(crate) struct UpstreamRequest {
     /// Whether this is the first request on the client's connection. Without a sidecar, the application could not be
     /// closing that connection. So no pooled connection that may be closing is used, unless the request can be retried.
     pub(crate) is_first: bool,
+    /// Whether an HTTP/1 connection must end with this request, because the endpoint may take its body for the next one.
+    pub(crate) closes_connection: bool,
     /// Whether the request is a gRPC call.
     pub(crate) grpc: bool,
     /// Number of this attempt, from 1.
@@ -140,6 +142,7 @@ impl UpstreamRequest {
             keeps_http2: false,
             client: None,
             is_first: false,
+            closes_connection: false,
             grpc: false,
             attempt: 1,
             connection,

@@ -2,6 +2,8 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
+use http::HeaderName;
+
 use outrigger_identity::edge::EdgeParams;
 
 /// A listener that serves only the routes that name it, or the local port of one service.
@@ -22,6 +24,8 @@ pub struct EntryPointParams {
     pub tls: Option<EdgeParams>,
     /// Number of trusted proxies before this one, whose `X-Forwarded-For` entries count.
     pub trusted_hops: u32,
+    /// Fields of proxies that pass as they arrive, although they can change what the application serves.
+    pub trusted_headers: Vec<HeaderName>,
 }
 
 impl EntryPointParams {

@@ -56,7 +56,7 @@ pub enum EscapedSlashes {
 }
 
 /// Handling of fields with `_` in their name, which CGI and similar interfaces cannot distinguish from `-`. Fields that
-/// could be confused with one that only sidecars may set are always removed.
+/// could be confused with one that only sidecars may set are always removed. For `SCRIPT_NAME`, see `policy::overrides`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Underscores {
     /// Forward them.

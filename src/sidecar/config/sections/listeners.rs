@@ -5,6 +5,7 @@ pub(crate) mod exposure;
 
 use std::{collections::HashMap, net::SocketAddr, path::PathBuf, sync::Arc};
 
+use http::HeaderName;
 use rustc_hash::FxHashSet;
 use serde_json::Value;
 
@@ -270,6 +271,7 @@ fn listener(
         passthrough: true,
         tls: None,
         trusted_hops: 0,
+        trusted_headers: Vec::new(),
         has_trusted_clients: false,
     };
     let key = name.trim_start_matches("listeners.");
@@ -306,9 +308,13 @@ keys! {
         "passthrough" => passthrough: FLAG,
         "tls" => tls: TLS,
         "trusted_hops" => trusted_hops: Count(0..=10),
+        "trusted_headers" => trusted_headers: TRUSTED_HEADERS,
         "clients" => has_trusted_clients: TRUSTED_CLIENTS,
     }
 }
+
+/// `trusted_headers` of a listener.
+const TRUSTED_HEADERS: OptionalList<HeaderName> = OptionalList("names of headers", text(form::header_name));
 
 /// `tls` of a listener.
 static TLS: OptionalMapping<EdgeParams> = OptionalMapping(&EDGE_TLS, |_| NO_CERTIFICATES);

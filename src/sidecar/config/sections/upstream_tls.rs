@@ -18,6 +18,7 @@ use outrigger_identity::{
     external::{ClientFiles, ExternalTlsParams, Roots},
 };
 use outrigger_snapshot::{CheckTls, EndpointSource, UpstreamTlsParams};
+use outrigger_types::EndpointAddress;
 
 const TLS_VERSIONS: [(&str, TlsVersion); 2] = [("tls1.2", TlsVersion::V12), ("tls1.3", TlsVersion::V13)];
 
@@ -134,8 +135,8 @@ fn read(node: &Node, report: &mut Report) -> Option<UpstreamTlsParams> {
     Some(UpstreamTlsParams::External(ExternalTlsParams { server_name, roots, client, min_version }))
 }
 
-/// Sets the DNS name of a service as its expected server name, unless the file sets another one. With several names, each
-/// endpoint has its own, so an address among them is an error.
+/// Sets the DNS name of a service as its expected server name, unless the file sets another one. With several names or
+/// none, each listed endpoint proves its own name or address. Endpoints that have neither are an error.
 pub(crate) fn with_default_server_name(
     source: &EndpointSource,
     tls: UpstreamTlsParams,
@@ -148,15 +149,18 @@ pub(crate) fn with_default_server_name(
         hosts.push(name.trim_end_matches('.'));
     }
     hosts.dedup();
-    match hosts[..] {
-        _ if params.server_name.is_some() => {}
-        [] => {}
-        [host] => params.server_name = Some(host.into()),
-        [..] if source.addresses().is_empty() => {}
-        [..] => error(codes::MISSING_KEY, service.span_of("tls"), "`server_name` is missing in `tls`")
-            .label("the endpoints have different host names, and some have none")
-            .help("list all endpoints by name, or add `server_name`, with a name that the certificates of all endpoints have")
-            .add_to(report),
+    if let (None, [host]) = (&params.server_name, &hosts[..]) {
+        params.server_name = Some((*host).into());
+    }
+
+    let has_socket =
+        source.addresses().iter().any(|endpoint| matches!(endpoint.address, EndpointAddress::Unix(_)));
+    let is_from_records = matches!(source, EndpointSource::Dns { port: None, .. });
+    if params.server_name.is_none() && (has_socket || is_from_records) {
+        error(codes::MISSING_KEY, service.span_of("tls"), "`server_name` is missing in `tls`")
+            .label("a Unix socket or an SRV record gives no name that a certificate could be checked for")
+            .help("add `server_name`, with a name that the certificates of all endpoints have")
+            .add_to(report);
     }
     UpstreamTlsParams::External(params)
 }

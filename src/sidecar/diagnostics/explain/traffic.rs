@@ -32,10 +32,14 @@ pub(crate) fn passes(
                 .at(section.place("max_request_size"));
             return false;
         }
+        Check::Override if request.names_unrouted_method() => {
+            answer.reject("method", 403, "it names a method that no route publishes for this service");
+            return false;
+        }
         Check::Rate => describe_rate_limits(local, section, route, answer),
         Check::Fault => return passes_fault(section, request, route, answer),
         // The load is that of the moment. Only the called sidecar has the other two, and describes them.
-        Check::Size | Check::Load | Check::Access | Check::External => {}
+        Check::Size | Check::Override | Check::Load | Check::Access | Check::External => {}
     }
     true
 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use http::request::Parts;
+use http::{HeaderMap, request::Parts};
 
 use crate::{
     context::authz_state::{AccessSubject, DEFAULT_RULE, rule_name},
@@ -17,7 +17,10 @@ use crate::{
         respond::reply::Reason,
     },
 };
-use outrigger_policy::authz::{Action, Decision, EnforcementMode, Policy, Port, Request};
+use outrigger_policy::{
+    authz::{Action, Decision, EnforcementMode, Policy, Port, Request},
+    overrides::methods_in_head,
+};
 use outrigger_snapshot::MeshSnapshot;
 use outrigger_telemetry::metrics::{AuthzAction, AuthzReason};
 use outrigger_types::{Claims, Direction, SpiffeId};
@@ -62,7 +65,23 @@ pub(crate) fn check(snapshot: &MeshSnapshot, request: &mut ClientRequest) -> Res
     let request = rule_view(caller(), head, info, record.claims());
     let sent = record.permit.as_ref().and_then(|permit| permit.sent.as_deref());
     let decision = permit::decide(downstream, policy, &request, sent);
+    let decision = with_named_methods(decision, policy, &request, head, sent);
     enforce(policy, decision, AccessSubject::Request(head), record)
+}
+
+/// Returns the denial of a method that `head` names, if `decision` allows the request with its own. Otherwise `decision`.
+#[inline]
+pub(crate) fn with_named_methods(
+    decision: Decision,
+    policy: &Policy,
+    request: &Request<'_>,
+    head: &Parts,
+    sent: Option<&HeaderMap>,
+) -> Decision {
+    if decision.action == Action::Deny || !policy.judged_parts().method {
+        return decision;
+    }
+    policy.deny_named(request, sent, methods_in_head(head)).map_or(decision, |(_, denial)| denial)
 }
 
 /// The parts of a cleaned request that rules read.

@@ -1,6 +1,8 @@
 //! External authorization: asks another service whether an inbound request is allowed. It gets the request's head only,
 //! before anything is sent to the application. If the service fails, the request is rejected, unless configured
 //! otherwise.
+//!
+//! Each field of a check has the value that the application gets, so the two never act on different requests.
 
 use std::{
     future::poll_fn,
@@ -11,23 +13,26 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, response};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header, request, response};
 use http_body::Body;
 
 use crate::{
-    context::Worker,
+    context::{Downstream, Worker},
     message::{
         deadline::{Deadline, SpareTimers, Timeouts},
         error::ProxyError,
         headers,
-        hints::FORWARDED_CLIENT_CERT,
+        hints::{FORWARDED_CLIENT_CERT, SOURCE},
         http1::Settings,
         incoming::Incoming,
     },
     request::{
         admit::authorize,
-        client_request::ClientRequest,
-        record::{attempt_outcome, forwarded},
+        client_request::{Client, ClientRequest},
+        record::{
+            attempt_outcome,
+            forwarded::{self, ClientOrigin},
+        },
         respond::{rejection::Rejection, reply::Reason},
     },
     upstream::{
@@ -36,25 +41,60 @@ use crate::{
         pool::ConnectionOptions,
     },
 };
+use outrigger_policy::authz::is_header_alias;
 use outrigger_policy::classify::Outcome;
 use outrigger_policy::retry::{Cause, Failure, Resendable, RetryParams};
 use outrigger_rt::clock;
 use outrigger_snapshot::{Admission, ExtAuthz, MeshSnapshot, Route, listeners::message::HeaderCase};
-use outrigger_telemetry::metrics::{AuthzReason, ExtAuthzResult};
+use outrigger_telemetry::{
+    metrics::{AuthzReason, ExtAuthzResult},
+    request_id::REQUEST_ID,
+    trace::NextHop,
+};
 use outrigger_types::{Direction, Flag};
 
 /// Maximum size of a denial's body that is forwarded to the client.
 const MAX_BODY: usize = 64 * 1024;
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
-const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const FORWARDED_METHOD: HeaderName = HeaderName::from_static("x-forwarded-method");
 const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
+
+/// What the service is asked about.
+pub(super) struct Question<'a> {
+    pub(super) downstream: &'a Downstream,
+    pub(super) client: ClientOrigin,
+    /// That of `head`, or one that the request names.
+    pub(super) method: &'a Method,
+    pub(super) head: &'a request::Parts,
+    pub(super) authority: &'a HeaderValue,
+    pub(super) trace: Option<NextHop>,
+}
 
 /// Decision of the service.
 enum ExtAuthzDecision {
     Allow(HeaderMap),
     Deny(response::Parts, Bytes),
+}
+
+/// Changes the `fields` of a request for `host`, so that the service and the application can get the same.
+pub(super) fn prepare_head(
+    authz: &ExtAuthz,
+    client: &Client<'_>,
+    fields: &mut HeaderMap,
+    host: &HeaderValue,
+) {
+    // A member of the mesh may pass on who its visitor is. An anonymous client cannot say who it is itself.
+    if client.id.is_none() && client.trusted_hops().is_none() {
+        let peer = ClientOrigin { ip: client.ip.to_canonical(), is_https: client.is_https };
+        forwarded::set_headers(fields, peer, host, 0, client.trusted_headers());
+    }
+
+    headers::join_cookies(fields);
+
+    // The application may take `X_Tenant` for the `X-Tenant` that the service has judged.
+    let listed = &authz.params.request_headers;
+    headers::remove_all(fields, |name| {
+        listed.iter().any(|known| is_header_alias(name.as_str(), known.as_str())) && !listed.contains(name)
+    });
 }
 
 /// Checks a request; an allowed one may get additional headers from the service. Dropping the future, because the client
@@ -70,36 +110,33 @@ pub(crate) async fn check(
     let caller = (record.downstream.caller_id(), record.downstream.port(&snapshot.inbound));
     let result = match snapshot.inbound.authz.is_exempt(&authorize::rule_view(caller, head, info, None)) {
         true => None,
-        false => Some(call_service(authz, request).await),
+        false => {
+            let question = Question {
+                downstream: &record.downstream,
+                client: record.client,
+                method: &head.method,
+                head,
+                authority: &info.authority,
+                trace: record.next_hop(),
+            };
+            Some(ask(authz, question).await)
+        }
     };
     // Also if the service sends none of them, or is not asked: values from the client must not pass for its own.
     headers::remove_lookalikes(&mut request.head.headers, &authz.params.upstream_headers);
     let Some(result) = result else { return Ok(()) };
     let denial = match result {
         Ok(ExtAuthzDecision::Allow(authz_headers)) => {
-            authz.metrics.record_check(ExtAuthzResult::Allow);
             copy_fields(&authz_headers, &authz.params.upstream_headers, &mut request.head.headers);
+            // The other `client_headers` describe a denial, and would spoil the response of the application.
+            if authz.params.client_headers.contains(&header::SET_COOKIE) {
+                request.authorizer_cookies.extend(authz_headers.get_all(header::SET_COOKIE).iter().cloned());
+            }
             return Ok(());
         }
-        Ok(ExtAuthzDecision::Deny(response, body)) => {
-            authz.metrics.record_check(ExtAuthzResult::Deny);
-            Some((response, body))
-        }
-        Err(error) if authz.params.fail_open => {
-            authz.metrics.record_check(ExtAuthzResult::FailedOpen);
-            tracing::debug!(service = %authz.params.service, %error, "external authorization failed; request allowed");
-            return Ok(());
-        }
-        Err(error) => {
-            let timed_out = error.is_timeout();
-            authz.metrics.record_check(if timed_out {
-                ExtAuthzResult::Timeout
-            } else {
-                ExtAuthzResult::Error
-            });
-            tracing::debug!(service = %authz.params.service, %error, "external authorization failed; request rejected");
-            None
-        }
+        Ok(ExtAuthzDecision::Deny(response, body)) => Some((response, body)),
+        Err(_) if authz.params.fail_open => return Ok(()),
+        Err(_) => None,
     };
     if authorize::audit_only(snapshot, AuthzReason::ExtAuthz, request) {
         return Ok(());
@@ -108,6 +145,44 @@ pub(crate) async fn check(
         Some((response, body)) => build_rejection(authz, route, &response, body, request.record.grpc),
         None => Rejection::for_route(route, denied(StatusCode::FORBIDDEN)),
     })
+}
+
+/// Whether the service allows a request. Nothing of its response is used.
+pub(super) async fn allows(authz: &ExtAuthz, question: Question<'_>) -> bool {
+    match ask(authz, question).await {
+        Ok(ExtAuthzDecision::Allow(_)) => true,
+        Ok(ExtAuthzDecision::Deny(..)) => false,
+        Err(_) => authz.params.fail_open,
+    }
+}
+
+/// Adds the `cookies` of the service to the `fields` of a response. Those of the application come last, so that it can
+/// end a session that the service has just renewed.
+#[cold]
+pub(crate) fn set_cookies(mut cookies: Vec<HeaderValue>, fields: &mut HeaderMap) {
+    cookies.extend(fields.get_all(header::SET_COOKIE).iter().cloned());
+    fields.remove(header::SET_COOKIE);
+    for cookie in cookies {
+        fields.append(header::SET_COOKIE, cookie);
+    }
+}
+
+/// Calls the service, and counts the result.
+async fn ask(authz: &ExtAuthz, question: Question<'_>) -> Result<ExtAuthzDecision, ProxyError> {
+    let result = call_service(authz, question).await;
+
+    authz.metrics.record_check(match &result {
+        Ok(ExtAuthzDecision::Allow(_)) => ExtAuthzResult::Allow,
+        Ok(ExtAuthzDecision::Deny(..)) => ExtAuthzResult::Deny,
+        Err(_) if authz.params.fail_open => ExtAuthzResult::FailedOpen,
+        Err(error) if error.is_timeout() => ExtAuthzResult::Timeout,
+        Err(_) => ExtAuthzResult::Error,
+    });
+    if let Err(error) = &result {
+        let outcome = if authz.params.fail_open { "allowed" } else { "rejected" };
+        tracing::debug!(service = %authz.params.service, %error, "external authorization failed; request {outcome}");
+    }
+    result
 }
 
 fn denied(status: StatusCode) -> Reason {
@@ -123,9 +198,17 @@ fn copy_fields(from: &HeaderMap, names: &[HeaderName], to: &mut HeaderMap) {
     }
 }
 
-async fn call_service(authz: &ExtAuthz, request: &ClientRequest) -> Result<ExtAuthzDecision, ProxyError> {
+/// Like [`copy_fields`], but a field of `from` replaces that of `to`.
+fn replace_fields(from: &HeaderMap, names: &[HeaderName], to: &mut HeaderMap) {
+    for name in names.iter().filter(|name| from.contains_key(*name)) {
+        to.remove(name);
+    }
+    copy_fields(from, names, to);
+}
+
+async fn call_service(authz: &ExtAuthz, question: Question<'_>) -> Result<ExtAuthzDecision, ProxyError> {
     let cluster = &authz.cluster;
-    let worker = &request.record.downstream.worker;
+    let worker = &question.downstream.worker;
     if cluster.awaits_checks() && !cluster.has_available(authz.selection, clock::now()) {
         health::until_checked(cluster, authz.selection).await;
     }
@@ -135,7 +218,7 @@ async fn call_service(authz: &ExtAuthz, request: &ClientRequest) -> Result<ExtAu
     let timeouts = Timeouts { request: Some(timeout), caller: None, idle: timeout, upload: None };
     let mut deadline =
         Deadline::new(timeouts, started, None, Rc::clone(&worker.clock), SpareTimers::default());
-    let mut outgoing = build_request(authz, request)?;
+    let mut outgoing = build_request(authz, question)?;
     let (mut tried, mut last_error) = (Vec::new(), ProxyError::no_endpoint());
     while tried.len() <= RetryParams::MAX_UNSENT {
         let Some((index, admission)) = choose(authz, &tried, &mut worker.rng.borrow_mut()) else { break };
@@ -211,42 +294,48 @@ async fn call_endpoint(
 
 /// Builds the authorization request: the same method, path and host, the configured headers, no body, and what is known
 /// about the caller.
-fn build_request(authz: &ExtAuthz, original: &ClientRequest) -> Result<UpstreamRequest, ProxyError> {
-    let ClientRequest { head, info, record, .. } = original;
+fn build_request(authz: &ExtAuthz, question: Question<'_>) -> Result<UpstreamRequest, ProxyError> {
+    let Question { downstream, client, method, head, authority, trace } = question;
     let target = head.uri.path_and_query().map_or("/", |target| target.as_str());
     let target = if target == "*" { "/" } else { target };
     // An upgrade request is checked as if it asked for no upgrade.
-    let method = head.method.clone();
     let mut request = Request::builder()
         .method(method.clone())
         .uri(format!("{}{target}", authz.params.path))
         .body(())
         .map_err(ProxyError::bad_rewrite)?;
+
     let fields = request.headers_mut();
     copy_fields(&head.headers, &authz.params.request_headers, fields);
-    // The verified identity of the caller; identity headers from the client were already removed.
-    if let Some(caller) = head.headers.get(FORWARDED_CLIENT_CERT) {
-        fields.insert(FORWARDED_CLIENT_CERT, caller.clone());
+    // Some servers reject these methods without a length (RFC 9110 §8.6).
+    if matches!(*method, Method::POST | Method::PUT | Method::PATCH) {
+        fields.insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
     }
+
     // Reserved for the sidecar, even if `request_headers` lists them.
     let text = |text: &str| HeaderValue::from_str(text).map_err(ProxyError::bad_rewrite);
-    fields.insert(FORWARDED_FOR, text(&record.client.ip.to_string())?);
-    fields.insert(FORWARDED_HOST, forwarded::client_host(&record.downstream, &head.headers, &info.authority));
-    fields.insert(FORWARDED_PROTO, HeaderValue::from_static(record.client.scheme()));
+    fields.insert(forwarded::FOR, text(&client.ip.to_string())?);
+    fields.insert(forwarded::HOST, forwarded::client_host(downstream, &head.headers, authority));
+    fields.insert(forwarded::PROTO, HeaderValue::from_static(client.scheme()));
     fields.insert(FORWARDED_METHOD, text(method.as_str())?);
     fields.insert(FORWARDED_URI, text(target)?);
+
+    // Identity headers from the client were already removed.
+    replace_fields(&head.headers, &[FORWARDED_CLIENT_CERT, SOURCE, REQUEST_ID], fields);
+    if downstream.caller.is_some() {
+        // The connection is that of a sidecar. If its client is a visitor, its entry point has described that.
+        replace_fields(&head.headers, &[forwarded::FOR, forwarded::HOST, forwarded::PROTO], fields);
+    }
+
     let (head, ()) = request.into_parts();
-    let http1 = Settings { header_case: HeaderCase::default(), ..(&*record.downstream.limits).into() };
+    let http1 = Settings { header_case: HeaderCase::default(), ..(&*downstream.limits).into() };
     // A POST that may have arrived is not repeated, so it must not use a connection that the endpoint may be closing.
     let connection = ConnectionOptions {
         max_idle: ConnectionOptions::SAFE_IDLE,
         ..ConnectionOptions::any(&authz.cluster, http1)
     };
     // Independent of the client's protocol: HTTP/1.1, unless the service is configured for HTTP/2.
-    Ok(UpstreamRequest {
-        trace: record.next_hop(),
-        ..UpstreamRequest::new(head, info.authority.clone(), connection)
-    })
+    Ok(UpstreamRequest { trace, ..UpstreamRequest::new(head, authority.clone(), connection) })
 }
 
 /// An expected status allows the request, 5xx means that the service failed, any other status denies it.
@@ -322,7 +411,7 @@ fn build_rejection(
     let mut rejection = Rejection::for_route(route, denied(response.status));
     for (name, value) in &response.headers {
         let is_forwarded = authz.params.client_headers.contains(name);
-        if is_forwarded && (!is_grpc || *name != http::header::CONTENT_TYPE) {
+        if is_forwarded && (!is_grpc || *name != header::CONTENT_TYPE) {
             rejection = rejection.with_field(name.clone(), value.clone());
         }
     }

@@ -15,7 +15,7 @@ use crate::{
     },
 };
 use outrigger_identity::jwt::{Refusal, Verified, Verifier};
-use outrigger_policy::{authz::Port, cors::is_preflight};
+use outrigger_policy::{authz::Port, cors::is_preflight, overrides::methods_in_head};
 use outrigger_snapshot::MeshSnapshot;
 use outrigger_types::{Direction, Flag, SpiffeId};
 
@@ -25,7 +25,7 @@ use outrigger_types::{Direction, Flag, SpiffeId};
 /// # Errors
 /// The refusal if the token is invalid, or missing where one is required.
 pub(crate) fn authenticate(snapshot: &MeshSnapshot, request: &mut ClientRequest) -> Result<(), Refusal> {
-    let ClientRequest { head, info, record, body } = request;
+    let ClientRequest { head, info, record, body, .. } = request;
     let downstream = &record.downstream;
     let verifier = snapshot.inbound.jwt.as_ref().filter(|_| downstream.side == Direction::Inbound);
     let Some(verifier) = verifier else { return Ok(()) };
@@ -49,6 +49,7 @@ pub(crate) fn is_allowed_preflight(
     is_preflight(&head.method, &head.headers)
         && !head.headers.contains_key(header::AUTHORIZATION)
         && info.upgrade.is_none()
+        && methods_in_head(head).is_empty()
         && snapshot.inbound.authz.allows_method_by_name(&rule_view(caller, head, info, None))
 }
 

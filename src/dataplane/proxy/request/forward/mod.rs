@@ -153,7 +153,7 @@ fn into_upstream(
     cluster: &Cluster,
     mirrors: &[usize],
 ) -> (UpstreamRequest, Box<RequestRecord>) {
-    let ClientRequest { mut head, info, mut body, mut record } = request;
+    let ClientRequest { mut head, info, mut body, mut record, closes_connection, .. } = request;
     let http1 = Settings::from(&*record.downstream.limits);
     let interims =
         InterimSink::new(&record.downstream.state, http1.header_case, head.version, body.incoming());
@@ -168,6 +168,7 @@ fn into_upstream(
     let outgoing = UpstreamRequest {
         client: downstream.single_client(head.version),
         is_first: info.hints.is_first || downstream.state.requests() <= 1,
+        closes_connection,
         from_http2,
         keeps_http2: from_http2 && keeps_http2(cluster, &head),
         upgrade: info.upgrade,

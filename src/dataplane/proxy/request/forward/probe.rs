@@ -2,6 +2,7 @@
 //! paths in `mtls.probes`.
 
 use http::{Method, Response, StatusCode, Version, request::Parts};
+use http_body::Body as _;
 
 use crate::{
     message::headers,
@@ -16,6 +17,7 @@ use crate::{
     upstream::health::GRPC_CHECK,
 };
 use outrigger_journal::RejectedCall;
+use outrigger_policy::overrides::{methods_in_head, overrides_path};
 use outrigger_rt::clock;
 use outrigger_snapshot::{MeshSnapshot, RouteAction};
 use outrigger_types::Flag;
@@ -26,13 +28,16 @@ pub(crate) async fn serve(
     mut request: Box<ClientRequest>,
 ) -> Response<ResponseBody> {
     let route = &snapshot.inbound.route;
-    let ClientRequest { head, info, record, .. } = &mut *request;
+    let ClientRequest { head, info, body, record, closes_connection, .. } = &mut *request;
     let downstream = &record.downstream;
     let has_port = !snapshot.inbound.has_all_ports || downstream.intercepted.is_some();
     let is_forwarded = has_port && matches!(route.action, RouteAction::Forward(_));
     if is_forwarded && info.upgrade.is_none() && is_probe(head, &downstream.limits.mtls.probes) {
         // Headers that only sidecars may set, from a client without a verified identity.
         headers::remove_lookalikes(&mut head.headers, &route.reserved_headers);
+        // The client may reach this one path, so neither a field nor a body must lead to another.
+        headers::remove_all(&mut head.headers, |name| overrides_path(name.as_str()));
+        *closes_connection = !body.is_end_stream();
         return forward::forward(route, request).await;
     }
     if let Some(mesh_tls) = downstream.worker.mesh_tls_for(&downstream.limits, downstream.side) {
@@ -49,7 +54,7 @@ pub(crate) async fn serve(
 pub(crate) fn is_probe(head: &Parts, probes: &[String]) -> bool {
     let is_probe_method = matches!(head.method, Method::GET | Method::HEAD)
         || (head.method == Method::POST && head.version == Version::HTTP_2 && head.uri.path() == GRPC_CHECK);
-    is_probe_method && probes.iter().any(|path| path == head.uri.path())
+    is_probe_method && probes.iter().any(|path| path == head.uri.path()) && methods_in_head(head).is_empty()
 }
 
 #[cfg(test)]

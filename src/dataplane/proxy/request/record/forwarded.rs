@@ -9,25 +9,12 @@ use crate::{
     context::{Carriage, Downstream},
     message::headers::remove_all,
 };
-use outrigger_policy::authz::is_header_alias;
+use outrigger_policy::overrides::{ADDRESS_FIELDS, is_for_proxies};
 use outrigger_types::Direction;
 
-const FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-const PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
-const HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
-const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
-/// Headers of common proxies that name the client or its connection.
-const FORWARDING_HEADERS: [&str; 9] = [
-    "forwarded",
-    "x-forwarded-for",
-    "x-forwarded-proto",
-    "x-forwarded-host",
-    "x-forwarded-port",
-    "x-forwarded-prefix",
-    "x-forwarded-scheme",
-    "x-forwarded-ssl",
-    "x-real-ip",
-];
+pub(crate) const FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+pub(crate) const PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+pub(crate) const HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
 /// The address and the scheme of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,9 +49,10 @@ impl ClientOrigin {
     }
 }
 
-/// Returns the host that the client has asked for. `host` is that of the request.
+/// Returns the host that the client of a cleaned request has asked for. `host` is that of the request.
 pub(crate) fn client_host(downstream: &Downstream, headers: &HeaderMap, host: &HeaderValue) -> HeaderValue {
-    host_behind(headers, host, downstream.trusted_hops().unwrap_or(0))
+    // At a listener for visitors, `set_headers` has left one entry.
+    host_behind(headers, host, usize::from(downstream.trusted_hops().is_some()))
 }
 
 fn host_behind(headers: &HeaderMap, host: &HeaderValue, hops: usize) -> HeaderValue {
@@ -114,46 +102,41 @@ pub(crate) fn set_for_redirected(downstream: &Downstream, headers: &mut HeaderMa
 }
 
 /// Leaves only what `trusted_hops` proxies and this one know of the client. `peer` has opened the connection.
+///
+/// Load balancers write the address and the scheme, and pass on whatever else their client has sent. So other fields of
+/// proxies count only if they are among the `trusted` ones.
 pub(crate) fn set_headers(
     headers: &mut HeaderMap,
-    peer: IpAddr,
-    has_tls: bool,
+    peer: ClientOrigin,
     host: &HeaderValue,
     trusted_hops: usize,
+    trusted: &[HeaderName],
 ) {
-    let client = ClientOrigin { ip: peer, is_https: has_tls }.behind(headers, trusted_hops);
-    let (chain, host) =
-        (forwarded_for(headers, peer, trusted_hops), host_behind(headers, host, trusted_hops));
-    let scheme =
-        trusted_entry(headers, &PROTO, trusted_hops).and_then(|entry| HeaderValue::from_bytes(entry).ok());
-    // Without TLS the scheme is not known, because another proxy may have terminated it without saying so.
-    let scheme = scheme.or(has_tls.then_some(HeaderValue::from_static("https")));
-    // Proxies never add `x_forwarded_for` and other names that some applications read as the same.
+    let client = peer.behind(headers, trusted_hops);
+    let chain = forwarded_for(headers, peer.ip, trusted_hops);
+    let host_hops = if trusted.contains(&HOST) { trusted_hops.max(1) } else { 0 };
+    let host = host_behind(headers, host, host_hops);
+
+    // Behind a proxy, the application may depend on such a field. It keeps it, with the address that is known.
+    let mut address_fields = Vec::new();
     remove_all(headers, |name| {
-        let name = name.as_str();
-        FORWARDING_HEADERS
-            .iter()
-            .any(|header| is_header_alias(name, header) && (trusted_hops == 0 || name != *header))
+        let is_forged = is_for_proxies(name.as_str()) && !trusted.contains(name);
+        if is_forged && trusted_hops > 0 && ADDRESS_FIELDS.contains(&name.as_str()) {
+            address_fields.push(HeaderName::clone(name));
+        }
+        is_forged
     });
-    // A proxy that writes only X-Forwarded-For passes on the X-Real-IP of its client.
-    let real_ip = (client.ip != peer && headers.contains_key(REAL_IP)).then(|| client.ip.to_string());
-    for (name, value) in [
-        (FOR, HeaderValue::try_from(chain.into_bytes()).ok()),
-        (REAL_IP, real_ip.and_then(|ip| HeaderValue::try_from(ip).ok())),
-        (PROTO, scheme),
-        (HOST, Some(host)),
-    ] {
-        if let Some(value) = value {
-            let _ = headers.try_insert(name, value);
+    for name in address_fields {
+        if let Ok(address) = HeaderValue::try_from(client.ip.to_string()) {
+            let _ = headers.try_insert(name, address);
         }
     }
-}
 
-/// Names the scheme of a client that has connected directly, unless [`set_headers`] has found TLS.
-pub(crate) fn set_plaintext_unless_known(headers: &mut HeaderMap) {
-    if !headers.contains_key(PROTO) {
-        let _ = headers.try_insert(PROTO, HeaderValue::from_static("http"));
+    if let Ok(chain) = HeaderValue::try_from(chain.into_bytes()) {
+        let _ = headers.try_insert(FOR, chain);
     }
+    let _ = headers.try_insert(PROTO, HeaderValue::from_static(client.scheme()));
+    let _ = headers.try_insert(HOST, host);
 }
 
 /// Returns the addresses that `trusted_hops` proxies have recorded, and the client of this proxy.
@@ -173,12 +156,21 @@ mod tests {
 
     /// Returns the resulting fields, sorted by name.
     fn announced(before: &[(&'static str, &str)], trusted_hops: usize) -> String {
+        announced_trusting(before, trusted_hops, &[])
+    }
+
+    fn announced_trusting(
+        before: &[(&'static str, &str)],
+        trusted_hops: usize,
+        trusted: &[HeaderName],
+    ) -> String {
         let mut headers = HeaderMap::new();
         for (name, value) in before {
             headers.append(HeaderName::from_static(name), HeaderValue::from_bytes(value.as_bytes()).unwrap());
         }
         let host = HeaderValue::from_static("shop.example");
-        set_headers(&mut headers, "10.0.0.9".parse().unwrap(), true, &host, trusted_hops);
+        let peer = ClientOrigin { ip: "10.0.0.9".parse().unwrap(), is_https: true };
+        set_headers(&mut headers, peer, &host, trusted_hops, trusted);
         let mut fields: Vec<String> = headers
             .iter()
             .map(|(name, value)| format!("{name}={}", str::from_utf8(value.as_bytes()).unwrap()))
@@ -224,11 +216,27 @@ mod tests {
     fn what_a_client_has_written_before_the_entry_of_a_trusted_proxy_is_dropped() {
         let before =
             [("x-forwarded-proto", "https, http"), ("x-forwarded-host", "evil.example, www.example")];
-        assert_eq!(announced(&before, 1), "for=10.0.0.9 host=www.example proto=http");
+        assert_eq!(announced_trusting(&before, 1, &[HOST]), "for=10.0.0.9 host=www.example proto=http");
         assert_eq!(
-            announced(&[("x-forwarded-host", "a/b")], 1),
+            announced_trusting(&[("x-forwarded-host", "a/b")], 1, &[HOST]),
             "for=10.0.0.9 host=shop.example proto=https"
         );
+    }
+
+    #[test]
+    fn a_trusted_hop_vouches_only_for_the_address_the_scheme_and_the_listed_fields() {
+        let before = [
+            ("x-forwarded-host", "evil.example"),
+            ("x-forwarded-prefix", "/a"),
+            ("x_forwarded_prefix", "/b"),
+            ("forwarded", "host=evil.example"),
+            ("true-client-ip", "6.6.6.6"),
+        ];
+        let known = "for=10.0.0.9 host=shop.example";
+        assert_eq!(announced(&before, 1), format!("true-client-ip=10.0.0.9 {known} proto=https"));
+
+        let prefix = HeaderName::from_static("x-forwarded-prefix");
+        assert_eq!(announced_trusting(&before[..4], 1, &[prefix]), format!("{known} prefix=/a proto=https"));
     }
 
     #[test]

@@ -90,13 +90,14 @@ impl Reason {
         Self::undisclosed(StatusCode::NOT_FOUND, Flag::NoRoute, "destination_not_found", "no_route")
     }
 
-    /// Reply if the client's body broke off, is malformed, or is larger than its route permits. The rest of it is not
-    /// read.
+    /// Reply if the client's body broke off, is malformed, is larger than its route permits, or names a forbidden
+    /// method. The rest of it is not read.
     pub(crate) fn bad_body(fault: UploadFault) -> Self {
         let (status, reason) = match fault {
             UploadFault::TimedOut => (StatusCode::REQUEST_TIMEOUT, "body_timeout"),
             UploadFault::Broken => (StatusCode::BAD_REQUEST, "body"),
             UploadFault::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "body_too_large"),
+            UploadFault::ForbiddenMethod => (StatusCode::FORBIDDEN, "method_override"),
         };
         Self::rejected(status.as_u16(), reason)
     }

@@ -65,8 +65,16 @@ impl Exchange {
         let body = outgoing.body.for_attempt();
         let is_chunked = !body.is_end_stream() && !outgoing.head.headers.contains_key(header::CONTENT_LENGTH);
         let upgrade = outgoing.upgrade.as_deref();
-        let own_fields =
-            headers::connection_fields(outgoing.host(cluster), upgrade, outgoing.wants_trailers, is_chunked);
+        let own_fields = headers::connection_fields(
+            outgoing.host(cluster),
+            upgrade,
+            outgoing.wants_trailers,
+            is_chunked,
+            outgoing.closes_connection,
+        );
+        if outgoing.closes_connection {
+            lease.close_after_request();
+        }
         if let Some(slot) = &outgoing.slot {
             let job = cluster.live.job_time(RequestKind::CONNECTION).unwrap_or_default();
             lease.occupy(Rc::clone(slot), (deadline.idle_timeout(), job), outgoing.body.upload());

@@ -398,6 +398,11 @@ impl H1Lease {
         self.expires = self.expires.or(expires);
     }
 
+    /// Keeps the connection from taking another request.
+    pub(crate) fn close_after_request(&mut self) {
+        self.expires = Some(Mono::ZERO);
+    }
+
     /// Reserves the connection for `client`.
     pub(crate) fn pin_to(&mut self, client: Option<&Rc<ConnState>>) {
         self.owner = Some(client.map(Rc::downgrade));

@@ -489,7 +489,7 @@ impl EndpointPool {
             (Some(peer), _) | (None, UpstreamTls::Mesh(peer)) => Some(TlsTarget::Peer(peer)),
             (None, UpstreamTls::None | UpstreamTls::Onward(_) | UpstreamTls::Pods(_)) => None,
             (None, UpstreamTls::External(external)) => {
-                host_tls = external.to_host(endpoint.host.as_deref());
+                host_tls = external.to_endpoint(endpoint.host.as_deref(), &endpoint.address);
                 Some(TlsTarget::External(&host_tls))
             }
             (None, UpstreamTls::Unusable) => return Err(ProxyError::no_identity()),

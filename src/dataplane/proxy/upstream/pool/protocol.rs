@@ -222,8 +222,8 @@ impl Question {
     async fn negotiates(&self, tls: &ExternalTls, alpn: Alpn) -> bool {
         let endpoint = Arc::clone(&self.pool.endpoint.borrow());
         let Ok(stream) = connect(&endpoint, self.options.connect_timeout).await else { return false };
-        tls::negotiates(stream, &tls.to_host(endpoint.host.as_deref()), alpn, self.options.connect_timeout)
-            .await
+        let tls = tls.to_endpoint(endpoint.host.as_deref(), &endpoint.address);
+        tls::negotiates(stream, &tls, alpn, self.options.connect_timeout).await
     }
 }
 

@@ -4,7 +4,7 @@ use std::{collections::HashMap, net::SocketAddr, sync::Arc};
 
 use serde_json::Value;
 
-use super::{BindAddress, PROXY_PROTOCOL, TLS, TRUSTED_CLIENTS};
+use super::{BindAddress, PROXY_PROTOCOL, TLS, TRUSTED_CLIENTS, TRUSTED_HEADERS};
 use crate::{
     Config,
     codec::{ADDRESS, Count, Plain, text},
@@ -32,6 +32,7 @@ keys! {
         "proxy_protocol" => requires_proxy_header: PROXY_PROTOCOL,
         "tls" => tls: TLS,
         "trusted_hops" => trusted_hops: Count(0..=10),
+        "trusted_headers" => trusted_headers: TRUSTED_HEADERS,
     }
 }
 
@@ -73,6 +74,7 @@ pub(super) fn read(node: &Node, bound: &mut Vec<BindAddress>, report: &mut Repor
             requires_proxy_header: false,
             tls: None,
             trusted_hops: 0,
+            trusted_headers: Vec::new(),
         };
         if ENTRY_POINT.fill(&mut listener, &fields, report).is_none() {
             continue;
