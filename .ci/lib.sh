@@ -20,6 +20,7 @@ has() {
     venv) python3 -c 'import ensurepip, venv' ;;
     cc) type -P cc && [ -e /usr/include/stdio.h ] ;;
     python3-etcd) /usr/bin/python3 -c 'import etcd' ;;
+    symfony) [ -d /usr/share/php/Symfony/Component/HttpFoundation ] ;;
     arm64-libc) [ -e /usr/aarch64-linux-gnu/include/stdio.h ] ;;
     *) type -P "$1" ;;
     esac >/dev/null 2>&1

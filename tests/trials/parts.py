@@ -59,6 +59,8 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.OTHERS, "grpc_calls"),
         Entry(Lane.OTHERS, "websocket"),
         quick(Lane.OTHERS, "apps"),
+        Entry(Lane.OTHERS, "judged_requests"),
+        Entry(Lane.OTHERS, "browser_login"),
         quick(Lane.OTHERS, "app_crash_loop"),
         Entry(Lane.CLUSTERS, "one_queue"),
         Entry(Lane.OTHERS, "bad_inputs"),

@@ -21,6 +21,7 @@ from harness.processes import end
 # Chromium cannot use its sandbox as root.
 OPTIONS = ["--headless", "--remote-debugging-pipe", "--no-proxy-server", "--disable-gpu", "--disable-quic",
            "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync",
+           "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.*, EXCLUDE localhost",
            *(["--no-sandbox"] if os.geteuid() == 0 else [])]
 # Chromium needs descriptors 3 and 4; the pipes are first moved out of the way.
 FIRST_FREE_DESCRIPTOR = 20

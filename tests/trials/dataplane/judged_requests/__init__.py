@@ -1,0 +1,1 @@
+"""The trial `judged_requests`, and the applications that it starts."""
