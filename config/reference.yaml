@@ -586,7 +586,7 @@ mtls:
   probes: []
   # With `transparent` and `strict`: local ports, besides that of the application, that accept callers without a
   # certificate, for example `[9090]`. All other ports are closed to them. Listing the port of the application says that callers
-  # may bypass the sidecar, and ends the warning `application-exposed`
+  # may bypass the sidecar. Then a denial succeeds, and the warning `application-exposed` ends
   open_ports: []
   ca: # Where the sidecar gets its certificate.     restart
     # `files` reads `cert_file`, `key_file`, `ca_file` and `crl_file` every second, and applies them only if all are valid.

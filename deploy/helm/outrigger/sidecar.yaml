@@ -14,13 +14,22 @@ large: { cpu: "1", memory: "512Mi" }
 # The command of a sidecar that preserves the addresses of callers.
 preserveSource: [/usr/lib/outrigger/setpriv, "--inh-caps=+net_raw", "--ambient-caps=+net_raw", /usr/bin/outrigger]
 
-# The `postStart` hook of a sidecar that asks the agent of its node. After a reboot, some kubelets skip the startup probe.
+# After a power loss, some kubelets skip init containers and startup probes. So with capture, each container of the application gets
+# this empty mount, and the sidecar this `postStart` hook. It makes the mount fail until the pod has its rules again.
+gate: { name: outrigger-state, mountPath: /.outrigger, subPath: waits-for-capture, readOnly: true }
 hold: { exec: { command: [/usr/bin/outrigger, run, "--hold-pod"] } }
+
+# For the sidecar of a pod without capture, so that it does not report its rules as enforced.
+withoutCapture: { name: OUTRIGGER_WITHOUT_CAPTURE, value: "true" }
 
 # Absent without capture. With the agent of the node it is absent too, and the sidecar gets its options in `--ask-node`.
 rules:
   name: outrigger-rules
   args: [iptables, apply, "--uid=53719", "--redirect-ssh", "--redirect-dns"]
+  env:
+    - { name: OUTRIGGER_POD_GATE, value: "true" }
+  volumeMounts:
+    - { name: outrigger-state, mountPath: /var/lib/outrigger }
   securityContext:
     runAsUser: 0
     runAsGroup: 0

@@ -1,6 +1,7 @@
 //! The two files through which a sidecar and `outrigger iptables` agree on the destinations to capture (ADR 0014). The sidecar
 //! knows the members but may not change the firewall, so it writes a [`Request`]. The command answers with [`Applied`].
 
+pub mod gate;
 pub mod report;
 
 use std::{
@@ -64,6 +65,43 @@ pub struct Applied {
     /// The addresses that were called then.
     #[serde(default)]
     pub stopped_addresses: Vec<IpAddr>,
+    /// What holds a list of hosts back, or has appeared beside one that is enforced.
+    #[serde(default)]
+    pub missed_rule: Option<MissedRule>,
+}
+
+/// A rule of the machine's firewall that tells users apart, and that the calls which a list of hosts redirects would miss.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MissedRule {
+    /// As its tool lists it. There may be more such rules.
+    pub rule: String,
+    /// The users whom such rules restrict. While a list is enforced, they can call only the mesh.
+    pub stopped_users: BTreeSet<u32>,
+}
+
+impl MissedRule {
+    /// What to do about it.
+    pub const REMEDY: &str = "restrict users only by filter rules at the hook `output`, with no rule for the state DNAT or for marks \
+        in the same chain, and then run `outrigger iptables apply`; or remove the list of allowed hosts";
+
+    /// Says what follows for a list that is not enforced yet.
+    pub fn describe_held_list(&self) -> String {
+        format!(
+            "the list of allowed hosts is held back, because it would take calls past the firewall's rule `{}`",
+            self.rule
+        )
+    }
+
+    /// Says what follows beside a list that is enforced.
+    pub fn describe_enforced_list(&self) -> String {
+        let text = format!("the list of allowed hosts takes calls past the firewall's rule `{}`", self.rule);
+        if self.stopped_users.is_empty() {
+            return text;
+        }
+        let users: Vec<String> = self.stopped_users.iter().map(u32::to_string).collect();
+        format!("{text}, so the calls of user {} to hosts outside the mesh are dropped", users.join(", "))
+    }
 }
 
 /// The machine's own rules for outbound connections. They see a call to a member as a connection to the outbound listener.
@@ -76,7 +114,8 @@ pub enum OutputFilter {
     Compatible,
     /// They have blocked a test call. To capture further destinations would cut the machine off from them.
     Blocking,
-    /// The kernel has refused to show them the destinations of calls to other hosts. To capture those would bypass them.
+    /// They would not see calls to other hosts as those were made: the kernel has refused to show them the destinations, or there
+    /// is a [`MissedRule`]. To capture those calls would bypass them.
     Blind,
 }
 

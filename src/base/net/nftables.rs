@@ -99,6 +99,8 @@ pub enum Step {
     WriteAddress(Field),
     /// Writes a port, and corrects the checksum of TCP.
     WritePort(Field),
+    /// Drops the packet.
+    Drop,
 }
 
 impl Table<'_> {
@@ -189,6 +191,8 @@ impl Step {
             }
             Self::WriteAddress(field) => write(field, &[number(8, 1)]),
             Self::WritePort(field) => write(field, &[number(6, 1), number(7, 16)]),
+            // Register 0 holds the verdict, and the verdict 0 is `NF_DROP`.
+            Self::Drop => ("immediate", vec![number(1, 0), nested(2, &[nested(2, &[number(1, 0)])])]),
         };
         nested(1, &[text(1, name), nested(2, &parts)])
     }

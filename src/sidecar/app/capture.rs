@@ -1,6 +1,7 @@
 //! Tells `outrigger iptables watch` which destinations to capture, and finds out whether it has done so (ADR 0014).
 
 mod containers;
+mod gate;
 
 use std::{
     collections::BTreeSet,
@@ -43,13 +44,15 @@ struct Follower {
 }
 
 /// Starts the task on a machine with `--capture`. It also runs while everything is captured, so that the addresses are there when
-/// the scope changes.
+/// the scope changes. In a pod, starts the task that opens its gate.
 pub(super) fn start(
     cell: &SnapshotCell,
     publisher: &Publisher,
     members: Option<watch::Receiver<Arc<MembershipView>>>,
     process: &mut Process,
 ) {
+    gate::start(process);
+
     let bundle = process.state.running().bundle;
     let directory = bundle.mesh.as_ref().and_then(|mesh| mesh.data_dir.as_deref());
     let (Some(dns), Some(directory), Some(members)) = (bundle.listeners.dns, directory, members) else {
@@ -122,11 +125,17 @@ impl Follower {
         let running = self.state.running();
         let applied = run_blocking(|| capture::read(&capture::applied_file())).ok().flatten();
         // In a container, the sidecar cannot see the file.
-        let Applied { scope, open_ports, container_stopped_at, stopped_addresses, output_filter } = applied
-            .unwrap_or_else(|| match running.bundle.listeners.capture {
-                CaptureScope::All => Applied { scope: Scope::EVERYTHING, ..Applied::default() },
-                CaptureScope::Mesh => Applied::default(),
-            });
+        let Applied {
+            scope,
+            open_ports,
+            container_stopped_at,
+            stopped_addresses,
+            output_filter,
+            missed_rule,
+        } = applied.unwrap_or_else(|| match running.bundle.listeners.capture {
+            CaptureScope::All => Applied { scope: Scope::EVERYTHING, ..Applied::default() },
+            CaptureScope::Mesh => Applied::default(),
+        });
         let lacks_members = !scope.everything && !wanted.members.is_subset(&scope.members);
         CaptureState {
             takes_hosts: wanted.everything
@@ -138,6 +147,7 @@ impl Follower {
             container_stopped_at,
             stopped_addresses,
             holds_hosts_back: wanted.everything && output_filter == capture::OutputFilter::Blind,
+            missed_rule: missed_rule.filter(|_| wanted.everything),
         }
     }
 }

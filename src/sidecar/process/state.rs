@@ -10,7 +10,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
-use super::{changes::Change, records::SharedView, tenants::Tenants};
+use super::{bypass::InboundCapture, changes::Change, records::SharedView, tenants::Tenants};
 use outrigger_api::sidecar::ScrapeTarget;
 use outrigger_config::Config;
 use outrigger_identity::operators::Operators;
@@ -111,6 +111,10 @@ pub struct Running {
     pub has_full_listener: bool,
     /// What the firewall captures.
     pub capture: CaptureState,
+    /// Whether the firewall sends callers through the sidecar.
+    pub inbound_capture: InboundCapture,
+    /// Whether another program of this pod has the sidecar's user, whose calls are not captured.
+    pub is_user_shared: bool,
     /// Bound address of the inbound listener.
     pub inbound: Option<SocketAddr>,
     /// Bound address of the outbound listener.
@@ -178,6 +182,8 @@ pub struct CaptureState {
     pub stopped_addresses: Vec<std::net::IpAddr>,
     /// Whether a list of hosts is held back, because the machine's firewall would not see the destinations of its calls.
     pub holds_hosts_back: bool,
+    /// A rule of that firewall which the calls of the list miss, or would miss.
+    pub missed_rule: Option<outrigger_net::capture::MissedRule>,
 }
 
 /// A lasting machine that takes no part in the mesh, although it has not been removed.
@@ -247,6 +253,8 @@ impl ProcessState {
             lacks_descriptors: false,
             has_full_listener: false,
             capture: CaptureState::default(),
+            inbound_capture: InboundCapture::default(),
+            is_user_shared: false,
             inbound: None,
             outbound: None,
             tcp: Vec::new(),

@@ -36,7 +36,7 @@ pub(super) struct RunArgs {
     /// `outrigger iptables apply`. Injection sets it
     #[arg(long, value_name = "OPTIONS", require_equals = true, allow_hyphen_values = true)]
     ask_node: Option<String>,
-    /// Run no sidecar, but wait up to five minutes until that of this pod is ready, if it has run before. Injection sets it in a hook
+    /// Run no sidecar, but keep the application of this pod from starting before its rules after a reboot. Injection sets it in a hook
     #[arg(long, conflicts_with = "ask_node")]
     hold_pod: bool,
     /// Command that starts the application. The sidecar runs it after joining the mesh, and stops it after the drain
@@ -47,7 +47,7 @@ pub(super) struct RunArgs {
 /// Runs the sidecar until a signal arrives.
 pub(super) fn run(args: &RunArgs) -> Result<(), Failure> {
     if args.hold_pod {
-        outrigger_join::hold_pod(args.dir.as_deref());
+        outrigger_join::hold_pod();
         return Ok(());
     }
     if let Some(options) = &args.ask_node {

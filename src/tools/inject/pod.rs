@@ -97,11 +97,12 @@ fn add_sidecar(pod: &mut Node, old: &Node, params: &Params<'_>) {
         }
         if params.capture == Capture::NodeAgent {
             sidecar.entry("args").list().push(ask_node(&rules));
-            *sidecar.entry("lifecycle").entry("postStart") = params.added["hold"].clone();
         } else {
             added.push(rules);
         }
+        *sidecar.entry("lifecycle").entry("postStart") = params.added["hold"].clone();
     } else {
+        variables.push(params.added["withoutCapture"].clone());
         each_container(pod.entry("spec"), |container| {
             if !container["env"].named(PROXY.0).is_null() {
                 return;
@@ -124,8 +125,36 @@ fn add_sidecar(pod: &mut Node, old: &Node, params: &Params<'_>) {
     *pod.entry("metadata").entry("labels").entry(SIDECAR_LABEL) = Node::text("true");
     let spec = pod.entry("spec");
     outlast_drain(spec);
+    if params.capture != Capture::Off {
+        add_gate(spec, params);
+    }
     spec.entry("initContainers").list().splice(..0, added);
     spec.entry("volumes").list().splice(..0, params.added["volumes"].items().iter().cloned());
+}
+
+/// sidecar.yaml says what the gate is for.
+fn add_gate(spec: &mut Node, params: &Params<'_>) {
+    // At the front, so that the order is the same with the chart's policy, which runs after the token's mount was appended.
+    each_container(spec, |container| {
+        container.entry("volumeMounts").list().insert(0, params.added["gate"].clone());
+    });
+}
+
+fn remove_gate(spec: &mut Node, params: &Params<'_>) {
+    let gate = &params.added["gate"];
+    let is_gate =
+        |mount: &Node| ["name", "mountPath"].iter().all(|key| mount[key].as_str() == gate[key].as_str());
+
+    each_container(spec, |container| {
+        if !container["volumeMounts"].items().iter().any(is_gate) {
+            return;
+        }
+        let mounts = container.entry("volumeMounts").list();
+        mounts.retain(|mount| !is_gate(mount));
+        if mounts.is_empty() {
+            container.remove("volumeMounts");
+        }
+    });
 }
 
 fn role(container: &Node) -> &str {
@@ -151,6 +180,7 @@ fn take_sidecar(spec: &mut Node, params: &Params<'_>) -> Result<Node, serde_json
         container.entry("env").list().retain(|variable| variable["name"].as_str() != CAPTURE_VARIABLE);
     }
     spec.entry("volumes").list().retain(|volume| added["volumes"].named(volume["name"].as_str()).is_null());
+    remove_gate(spec, params);
     handlers::restore(spec, &probes);
     Ok(Node::List(old))
 }
@@ -241,7 +271,7 @@ fn keep_additions(new: &mut Node, old: &Node) {
             key if new[key].is_null() => *new.entry(key) = value.clone(),
             key @ ("env" | "volumeMounts") => {
                 let is_addition = |name| {
-                    ![MTLS_VARIABLE, SETTINGS_VARIABLE, PROBES].contains(&name)
+                    ![MTLS_VARIABLE, SETTINGS_VARIABLE, PROBES, WITHOUT_CAPTURE_VARIABLE].contains(&name)
                         && new[key].named(name).is_null()
                 };
                 let additions = value.items().iter().filter(|item| is_addition(item["name"].as_str()));
@@ -274,6 +304,7 @@ const STATE_VOLUME: &str = "outrigger-state";
 /// An option, because a sidecar of an earlier release would ignore a variable, and run uncaptured.
 const ASK_NODE: &str = "--ask-node=";
 const CAPTURE_VARIABLE: &str = "OUTRIGGER_CAPTURE";
+const WITHOUT_CAPTURE_VARIABLE: &str = "OUTRIGGER_WITHOUT_CAPTURE";
 const MTLS_VARIABLE: &str = "OUTRIGGER_MTLS";
 const SETTINGS_VARIABLE: &str = "OUTRIGGER_SETTINGS";
 /// The variable that leads to the outbound listener without capture.

@@ -415,7 +415,7 @@ fn with_the_node_agent_the_sidecar_asks_for_what_the_init_container_would_do() {
         assert_eq!(rules["containers"], sidecar["containers"]);
         let has_hook =
             |spec: &Node| !spec["initContainers"].named("outrigger")["lifecycle"]["postStart"].is_null();
-        assert_eq!([&rules, &sidecar].map(has_hook), [false, true]);
+        assert_eq!([&rules, &sidecar].map(has_hook), [true, true]);
         assert_eq!(run(&by_agent, "--node-agent").unwrap(), by_agent);
         assert_eq!(spec(&by_container, "--node-agent")["containers"], sidecar["containers"]);
         assert_eq!(
@@ -423,6 +423,23 @@ fn with_the_node_agent_the_sidecar_asks_for_what_the_init_container_would_do() {
             names(&sidecar["initContainers"])
         );
         assert!(!run(&by_agent, "").unwrap().contains("--ask-node"));
+    }
+}
+
+#[test]
+fn only_a_captured_pod_has_a_gate_in_each_container_of_the_application() {
+    for text in fixtures("injected") {
+        let captured = run(&text, "").unwrap();
+        let pod = spec(&text, "");
+        let all = pod["initContainers"].items().iter().chain(pod["containers"].items());
+        for container in all.filter(|container| !container["name"].as_str().starts_with("outrigger")) {
+            assert_eq!(container["volumeMounts"].items()[0]["subPath"].as_str(), "waits-for-capture");
+        }
+
+        let uncaptured = run(&captured, WITHOUT_CAPTURE).unwrap();
+        assert!(!uncaptured.contains("waits-for-capture") && !uncaptured.contains("--hold-pod"));
+        assert!(uncaptured.contains("OUTRIGGER_WITHOUT_CAPTURE"));
+        assert!(!run(&uncaptured, "").unwrap().contains("OUTRIGGER_WITHOUT_CAPTURE"));
     }
 }
 

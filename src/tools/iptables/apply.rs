@@ -32,8 +32,8 @@ pub(super) struct ChangeSummary {
     pub(super) backend: Option<FirewallBackend>,
     /// Whether the removed rules redirected connections.
     pub(super) was_redirecting: bool,
-    /// Reason why IPv6 is not redirected although it was requested if possible.
-    pub(super) ipv6_skip_reason: Option<String>,
+    /// Why the tools cannot redirect IPv6, although the kernel has it. The caller must close it.
+    pub(super) ipv6_failure: Option<String>,
     /// Why iptables was used although nft is installed.
     pub(super) nft_error: Option<ToolError>,
     /// Other tools whose Outrigger rules were removed.
@@ -95,14 +95,10 @@ pub(super) fn apply(desired: &RedirectRules, tool: Tool, ipv6: Ipv6) -> Result<C
     let mut summary = ChangeSummary::default();
     let (primary, before) = choose_backend(desired, tool, &mut summary.nft_error)?;
     let has_ipv6 = fs::metadata(IPV6_ADDRESSES).is_ok();
-    match ipv6 {
-        Ipv6::Required if !has_ipv6 => return Err(ChangeError::NoIpv6),
-        Ipv6::IfPossible if !has_ipv6 => {
-            summary.ipv6_skip_reason = Some("the kernel does not support IPv6".to_owned());
-        }
-        Ipv6::IfPossible | Ipv6::Required | Ipv6::Never => {}
+    if ipv6 == Ipv6::Required && !has_ipv6 {
+        return Err(ChangeError::NoIpv6);
     }
-    let with_ipv6 = ipv6 != Ipv6::Never && summary.ipv6_skip_reason.is_none();
+    let with_ipv6 = ipv6 != Ipv6::Never && has_ipv6;
     let (mut steps, mut leftovers) = (Vec::new(), Vec::new());
     let after = match primary {
         FirewallBackend::Nft => FirewallRules::Table(desired.nft(ipv6 != Ipv6::Never)),
@@ -114,13 +110,13 @@ pub(super) fn apply(desired: &RedirectRules, tool: Tool, ipv6: Ipv6) -> Result<C
         match backend.read() {
             Ok(before) if with_ipv6 => {
                 let after = FirewallRules::wanted(desired, Family::V6);
-                // If no other machine can reach this one over IPv6, a failure for IPv6 is harmless.
+                // A machine that does not use IPv6 loses nothing if it is closed instead.
                 let is_optional = ipv6 == Ipv6::IfPossible && before.is_empty() && !is_ipv6_used();
                 steps.push(FirewallChange { backend, before, after, is_optional });
             }
             Ok(before) => steps.extend(without_redirect(backend, before, &mut leftovers)),
             Err(error) if ipv6 == Ipv6::Required => return Err(error.into()),
-            Err(error) if with_ipv6 => summary.ipv6_skip_reason = Some(error.to_string()),
+            Err(error) if with_ipv6 => summary.ipv6_failure = Some(error.to_string()),
             // Where rules cannot be created, there are none to remove.
             Err(_) => {}
         }
@@ -139,10 +135,10 @@ pub(super) fn apply(desired: &RedirectRules, tool: Tool, ipv6: Ipv6) -> Result<C
     }
     let failed = commit(&steps, FirewallBackend::write)?;
     summary.open_connections = remove_leftovers(leftovers)?;
-    summary.ipv6_skip_reason = summary.ipv6_skip_reason.or_else(|| failed.first().map(ToString::to_string));
+    summary.ipv6_failure = summary.ipv6_failure.or_else(|| failed.first().map(ToString::to_string));
     summary.backend = Some(primary);
     summary.families.push(Family::V4);
-    if ipv6 != Ipv6::Never && summary.ipv6_skip_reason.is_none() {
+    if with_ipv6 && summary.ipv6_failure.is_none() {
         summary.families.push(Family::V6);
     }
     Ok(summary)
@@ -319,6 +315,12 @@ fn commit(
 /// Returns whether other machines can reach this one over IPv6: it has an address that is not link-local.
 pub(super) fn is_ipv6_used() -> bool {
     fs::read_to_string(IPV6_ADDRESSES).is_ok_and(|addresses| addresses.lines().any(is_routable))
+}
+
+/// Returns whether at least the machines on the same link can: an interface other than loopback has an address.
+pub(super) fn has_ipv6_neighbours() -> bool {
+    fs::read_to_string(IPV6_ADDRESSES)
+        .is_ok_and(|addresses| addresses.lines().any(|line| !line.ends_with(" lo")))
 }
 
 /// Parses a line of `/proc/net/if_inet6`: address, device number, prefix length, scope, flags, device name.

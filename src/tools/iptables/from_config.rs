@@ -82,7 +82,7 @@ pub(super) fn desired_rules(args: &RuleArgs, warnings: &mut Vec<String>) -> Resu
             Family::V6 => (Family::V4, "\"[::]:15006\""),
         };
         let error = format!(
-            "{} is not redirected inbound: `listeners.inbound.address` is an {} address",
+            "inbound {} connections are refused: `listeners.inbound.address` is an {} address",
             other.as_str(),
             only.as_str()
         );
@@ -92,11 +92,9 @@ pub(super) fn desired_rules(args: &RuleArgs, warnings: &mut Vec<String>) -> Resu
         }
         warnings.push(error);
     }
-    read_members(
-        &mut desired,
-        Record::last(args).map(|last| last.output_filter).unwrap_or_default(),
-        warnings,
-    );
+    let last = Record::last(args);
+    read_members(&mut desired, last.as_ref().map(|last| last.output_filter).unwrap_or_default(), warnings);
+    desired.stopped_users = last.map(|last| last.rules.stopped_users).unwrap_or_default();
     if desired.users.contains(&User(0)) {
         warnings.push("--uid 0: connections of all root processes bypass the sidecar".to_owned());
     }

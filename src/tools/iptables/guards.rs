@@ -1,20 +1,25 @@
-//! Stops the connections that should be captured and cannot be: those that the kernel does not track, and the plaintext calls of
-//! containers to members that would reject them. With nft, the rules for the former are part of the table of rules.rs.
+//! Stops the connections that should be captured and cannot be: those that the kernel does not track, those of IPv6 if
+//! ip6tables cannot redirect, and the plaintext calls of containers to members that would reject them. With nft, the rules for the
+//! first kind are part of the table of rules.rs.
 
 use std::{collections::BTreeMap, fs, net::IpAddr, path::Path};
 
 use super::{
     ToolArgs,
+    apply::has_ipv6_neighbours,
     extra::{Extra, ExtraRule},
     networks::{Family, Network},
     ports::Ports,
     rules::{Chain, OWN_PORTS, RedirectRules, SSH, SYN_MATCH, multiports},
-    tools::{FirewallBackend, ToolError},
+    tools::{FirewallBackend, Flavor, ToolError},
 };
 use outrigger_net::{BRIDGES, is_bridge};
 
 const UNTRACKED: Extra = Extra("guard");
 const CONTAINERS: Extra = Extra("bridge");
+const CLOSED: Extra = Extra("closed");
+/// nft redirects both IP versions or none.
+const IPV6: FirewallBackend = FirewallBackend::Iptables(Flavor::Default, Family::V6);
 
 /// Writes the rules that differ.
 ///
@@ -27,7 +32,23 @@ pub(super) fn restore(wanted: &RedirectRules, tool: &ToolArgs) -> Result<(), Too
         }
         CONTAINERS.set(place, &for_containers(wanted, place))?;
     }
+    if tool.closes_ipv6 {
+        CLOSED.set(IPV6, &for_ipv6(wanted))?;
+    }
     Ok(())
+}
+
+/// Whether IPv6 connections should be dropped, and other machines can make some that are not.
+pub(super) fn ipv6_escapes(wanted: &RedirectRules, tool: &ToolArgs) -> bool {
+    tool.closes_ipv6 && has_ipv6_neighbours() && !CLOSED.is_set(IPV6, &for_ipv6(wanted))
+}
+
+/// Removes the rules that drop IPv6 connections.
+///
+/// # Errors
+/// If a tool has listed some, and cannot remove them.
+pub(super) fn reopen_ipv6() -> Result<(), ToolError> {
+    CLOSED.remove_except(&[FirewallBackend::Nft])
 }
 
 /// Removes the rules from all places but `kept`.
@@ -84,9 +105,18 @@ pub(super) fn bridges() -> Vec<String> {
 }
 
 fn for_untracked(wanted: &RedirectRules, place: FirewallBackend) -> Vec<ExtraRule> {
+    dropping(wanted, place, Some("-m conntrack ! --ctstate INVALID,UNTRACKED"))
+}
+
+fn for_ipv6(wanted: &RedirectRules) -> Vec<ExtraRule> {
+    dropping(wanted, IPV6, None)
+}
+
+/// The rules for iptables that drop the connections which `wanted` redirects, except those that match `exempt`.
+fn dropping(wanted: &RedirectRules, place: FirewallBackend, exempt: Option<&str>) -> Vec<ExtraRule> {
     let mut rules = Vec::new();
     for chain in wanted.chains() {
-        let mut others = vec!["-m conntrack ! --ctstate INVALID,UNTRACKED", "-p tcp ! --syn"];
+        let mut others: Vec<&str> = exempt.into_iter().chain(["-p tcp ! --syn"]).collect();
         if chain == Chain::Inbound {
             others.extend(["-i lo", "-m addrtype ! --dst-type LOCAL"]);
         }

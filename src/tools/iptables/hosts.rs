@@ -2,7 +2,7 @@
 //!
 //! The kernel redirects before it filters, so a rule for a user and a destination would never match. One chain gives the first
 //! packet of such a call its destination back, and another one redirects it again after all filters. iptables cannot do that, so
-//! the table is the same with either tool.
+//! the table is the same with either tool. The first chain also drops such calls of the users in `RedirectRules::stopped_users`.
 
 use std::{
     collections::BTreeSet,
@@ -23,6 +23,7 @@ const SHOW_PRIORITY: i32 = -99;
 const REDIRECT_PRIORITY: i32 = i32::MAX;
 
 // From linux/netfilter/nf_tables.h.
+const META_USER: u32 = 10;
 const META_IP_VERSION: u32 = 15;
 const META_PROTOCOL: u32 = 16;
 const CT_SOURCE_PORT: u32 = 11;
@@ -66,7 +67,7 @@ pub(super) fn remove() -> io::Result<()> {
 fn table(rules: &RedirectRules) -> Option<Table<'static>> {
     let (listener, members) = rules.outbound.zip(rules.members_beside_hosts.as_ref())?;
     let mut hasher = DefaultHasher::new();
-    (listener, members).hash(&mut hasher);
+    (listener, members, &rules.stopped_users).hash(&mut hasher);
     // A test call goes the way of a call to a member.
     let members: BTreeSet<IpAddr> = members.iter().copied().chain(STRANGERS).collect();
     let versions = Family::ALL.map(Version::of);
@@ -75,13 +76,16 @@ fn table(rules: &RedirectRules) -> Option<Table<'static>> {
         priority,
         rules: versions.iter().map(|version| rule(version, listener)).collect(),
     };
+
+    let mut first = chain("show_destination", SHOW_PRIORITY, Version::show);
+    for version in &versions {
+        first.rules.extend(rules.stopped_users.iter().map(|user| version.stop(listener, *user)));
+    }
+
     Some(Table {
         name: TABLE,
         sets: versions.iter().map(|version| version.members(&members)).collect(),
-        chains: vec![
-            chain("show_destination", SHOW_PRIORITY, Version::show),
-            chain("redirect_again", REDIRECT_PRIORITY, Version::redirect),
-        ],
+        chains: vec![first, chain("redirect_again", REDIRECT_PRIORITY, Version::redirect)],
         comment: format!("r{:x}", hasher.finish()),
     })
 }
@@ -134,8 +138,10 @@ impl Version {
         ]
     }
 
-    fn show(&self, listener: u16) -> Vec<Step> {
-        let (mut steps, destination) = (self.is_captured(listener), Step::Original(self.ct_destination));
+    /// Like [`Self::is_captured`], but only for the calls that would go out directly without a list of hosts.
+    fn is_captured_for_list(&self, listener: u16) -> Vec<Step> {
+        let mut steps = self.is_captured(listener);
+        let destination = Step::Original(self.ct_destination);
         if self.loopback.is_ipv4() {
             // The names of the mesh have addresses of loopback.
             steps.extend([
@@ -144,8 +150,19 @@ impl Version {
                 Step::IsNot(vec![127, 0, 0, 0]),
             ]);
         }
-        steps.extend([destination.clone(), Step::NotIn(self.set)]);
-        steps.extend([destination, Step::WriteAddress(self.destination)]);
+        steps.extend([destination, Step::NotIn(self.set)]);
+        steps
+    }
+
+    fn stop(&self, listener: u16, user: u32) -> Vec<Step> {
+        let mut steps = self.is_captured_for_list(listener);
+        steps.extend([Step::Meta(META_USER), Step::Is(user.to_ne_bytes().to_vec()), Step::Drop]);
+        steps
+    }
+
+    fn show(&self, listener: u16) -> Vec<Step> {
+        let mut steps = self.is_captured_for_list(listener);
+        steps.extend([Step::Original(self.ct_destination), Step::WriteAddress(self.destination)]);
         steps.extend([Step::Original(CT_DESTINATION_PORT), Step::WritePort(PORT)]);
         steps
     }

@@ -1,6 +1,6 @@
 //! `outrigger iptables apply` and `remove`: the redirection, all that goes with it, and the record of it.
 
-use std::io;
+use std::{env, io};
 
 use super::{
     RuleArgs, ToolArgs,
@@ -19,9 +19,13 @@ use super::{
 };
 use outrigger_console::failure::{Failure, context};
 use outrigger_net::capture::{
-    OutputFilter,
+    MissedRule, OutputFilter,
+    gate::Gate,
     report::{OutboundFate, Report},
 };
+
+/// Injection sets it for the init container of a pod, which also gets the volume with the gate.
+const GATE_VARIABLE: &str = "OUTRIGGER_POD_GATE";
 
 /// Returns the output of the command.
 ///
@@ -37,6 +41,10 @@ pub(super) fn apply(args: &RuleArgs, warnings: &mut Vec<String>) -> Result<Strin
     let config = args.config.as_ref().and_then(|file| std::path::absolute(file).ok());
     let last = Record::last(args);
     let output_filter = last.as_ref().map(|last| last.output_filter).unwrap_or_default();
+    let missed_rule = last.as_ref().and_then(|last| last.missed_rule.clone());
+    // In a boot and in a reload of the firewall, the rule that holds a list back may be about to return. systemd sets the variable.
+    let is_automatic = Record::read().is_none() || env::var_os("INVOCATION_ID").is_some();
+    let keeps_list_back = is_automatic && missed_rule.is_some();
     let args = RuleArgs { config, ..args.clone() };
     let mut record = Record {
         args,
@@ -45,6 +53,7 @@ pub(super) fn apply(args: &RuleArgs, warnings: &mut Vec<String>) -> Result<Strin
         output_filter,
         container_stopped_at: None,
         stopped_addresses: Vec::new(),
+        missed_rule,
     };
     let summary = rules(&mut record, warnings)?;
     let is_recorded = lock.is_some() || record.rules.request_file.is_some();
@@ -56,8 +65,8 @@ pub(super) fn apply(args: &RuleArgs, warnings: &mut Vec<String>) -> Result<Strin
     let report = test(&record, warnings);
     if last.is_none() && report.calls() == Some(OutboundFate::Blocked) {
         record.output_filter = OutputFilter::Blocking;
-    } else if output_filter == OutputFilter::Blind {
-        // The kernel may be another one now.
+    } else if output_filter == OutputFilter::Blind && !keeps_list_back {
+        // The kernel or the firewall may be another one now.
         record.output_filter = OutputFilter::Compatible;
     }
     record.follow(&report);
@@ -67,7 +76,32 @@ pub(super) fn apply(args: &RuleArgs, warnings: &mut Vec<String>) -> Result<Strin
         rules(&mut record, &mut Vec::new())?;
         save(&record, warnings);
     }
+    warnings.extend(missed_rule_warning(&record));
+    ensure_ipv6_is_closed(&record)?;
+    if env::var_os(GATE_VARIABLE).is_some() {
+        Gate::of_pod().note_rules().map_err(context("cannot note that the pod has its rules"))?;
+    }
     Ok(describe_changes(&record.rules, &summary) + &proof::describe(&report, &record.rules))
+}
+
+fn missed_rule_warning(record: &Record) -> Option<String> {
+    let missed = record.missed_rule.as_ref()?;
+    let is_held = record.rules.members.is_some();
+    let problem = if is_held { missed.describe_held_list() } else { missed.describe_enforced_list() };
+    Some(format!("{problem}; {}", MissedRule::REMEDY))
+}
+
+/// Fails if IPv6 can be neither redirected nor closed. The rules for IPv4 stay, because without them still more would be open.
+fn ensure_ipv6_is_closed(record: &Record) -> Result<(), Failure> {
+    // A pod cannot turn IPv6 off or pass `--no-ipv6`, and its link-local address does not lead beyond its node.
+    let is_local_pod = record.args.mesh_port.is_some() && !apply::is_ipv6_used();
+    if is_local_pod || !guards::ipv6_escapes(&record.rules, &record.args.tool) {
+        return Ok(());
+    }
+    Err(Failure::failed(
+        "IPv6 can be neither redirected nor closed, so it bypasses the sidecar; IPv4 is redirected",
+    )
+    .with_hint("install nftables, or turn IPv6 off; `--no-ipv6` accepts the bypass"))
 }
 
 /// Tests the rules of `record`, and warns of what is wrong.
@@ -111,9 +145,16 @@ pub(super) fn rules(record: &mut Record, warnings: &mut Vec<String>) -> Result<C
         warnings.extend(hosts::remove().err().as_ref().map(hosts_warning));
     }
     let nft = summary.backend == Some(FirewallBackend::Nft);
-    *tool = ToolArgs { nft, no_nft: !nft, ipv6: false, no_ipv6: !summary.families.contains(&Family::V6) };
-    warnings
-        .extend(summary.ipv6_skip_reason.iter().map(|reason| format!("IPv6 is not redirected: {reason}")));
+    *tool = ToolArgs {
+        nft,
+        no_nft: !nft,
+        ipv6: false,
+        no_ipv6: !summary.families.contains(&Family::V6),
+        closes_ipv6: tool.closes_ipv6 || summary.ipv6_failure.is_some(),
+    };
+    warnings.extend(summary.ipv6_failure.iter().map(|reason| {
+        format!("IPv6 cannot be redirected, so the connections that would be must be dropped: {reason}")
+    }));
     warnings.extend(
         summary.replaced.iter().map(|tool| format!("removed additional rules that were made with {tool}")),
     );
@@ -123,6 +164,9 @@ pub(super) fn rules(record: &mut Record, warnings: &mut Vec<String>) -> Result<C
     warnings.extend(open_connections_warning(&summary));
     let guarded = guards::restore(desired, tool).and_then(|()| guards::remove_except(&tool.places()));
     warnings.extend(guarded.err().as_ref().map(guard_warning));
+    if !tool.closes_ipv6 {
+        warnings.extend(guards::reopen_ipv6().err().as_ref().map(guard_warning));
+    }
     let changed = if desired.preserves_source {
         preserve::install(desired, tool.place_of(Family::V4), &summary.families)
     } else {
@@ -133,13 +177,21 @@ pub(super) fn rules(record: &mut Record, warnings: &mut Vec<String>) -> Result<C
     Ok(summary)
 }
 
-/// Calls to other hosts are captured only once the firewall can see their destinations. If they are captured already, they stay so:
-/// a list of hosts must not end because of a failure.
+/// Calls to other hosts are captured only once all rules of the firewall see them as they were made. If they are captured already,
+/// they stay so: a list of hosts must not end because of a failure, or because somebody adds a rule.
 fn show_hosts(record: &mut Record, warnings: &mut Vec<String>) {
-    let Err(error) = hosts::restore(&record.rules) else { return };
-    warnings.push(hosts_warning(&error));
-    if Record::last(&record.args).is_none_or(|last| last.rules.members.is_some()) {
+    record.follow_firewall();
+    if record.rules.members_beside_hosts.is_none() {
+        return;
+    }
+
+    let written = hosts::restore(&record.rules);
+    warnings.extend(written.as_ref().err().map(hosts_warning));
+
+    let is_new = Record::last(&record.args).is_none_or(|last| last.rules.members.is_some());
+    if is_new && (written.is_err() || record.missed_rule.is_some()) {
         record.rules.members = record.rules.members_beside_hosts.take();
+        record.rules.stopped_users.clear();
         record.output_filter = OutputFilter::Blind;
     }
 }
@@ -177,6 +229,7 @@ pub(super) fn remove(tool: &ToolArgs, warnings: &mut Vec<String>) -> Result<bool
     proof::forget().map_err(context("cannot delete the result of the last test"))?;
     let kept = summary.ipv6_kept.then_some(FirewallBackend::Iptables(Flavor::Default, Family::V6));
     warnings.extend(guards::remove_except(kept.as_slice()).err().as_ref().map(guard_warning));
+    warnings.extend(guards::reopen_ipv6().err().as_ref().map(guard_warning));
     if summary.ipv6_kept {
         warnings.push("IPv6 is still redirected because of --no-ipv6".to_owned());
     } else {
@@ -195,7 +248,7 @@ pub(super) fn remove(tool: &ToolArgs, warnings: &mut Vec<String>) -> Result<bool
 }
 
 pub(super) fn guard_warning(error: &ToolError) -> String {
-    format!("cannot change the rules that stop untracked connections and the calls of containers: {error}")
+    format!("cannot change the rules that stop the connections which cannot be redirected: {error}")
 }
 
 pub(super) fn hosts_warning(error: &io::Error) -> String {

@@ -15,6 +15,7 @@ mod guards;
 mod hosts;
 mod install;
 pub mod listing;
+mod missed_rules;
 mod networks;
 pub mod node;
 mod others;
@@ -104,12 +105,16 @@ pub struct ToolArgs {
     /// Use only iptables
     #[arg(long)]
     no_nft: bool,
-    /// Fail if the kernel or the tools do not support IPv6. Default: print a warning and continue
+    /// Fail if the kernel or the tools cannot redirect IPv6. Default: close the same ports for IPv6 instead
     #[arg(long, conflicts_with = "no_ipv6")]
     ipv6: bool,
-    /// Do not redirect IPv6. With `remove`: keep the IPv6 rules
+    /// Let IPv6 bypass the sidecar. With `remove`: keep the IPv6 rules
     #[arg(long)]
     no_ipv6: bool,
+    /// In the record: whether `no_ipv6` is set only because the redirection of IPv6 has failed, so that it must be closed.
+    #[arg(skip)]
+    #[serde(default)]
+    closes_ipv6: bool,
 }
 
 #[derive(clap::Args, Clone, Debug, Default, Serialize, Deserialize)]

@@ -1,12 +1,12 @@
 //! Reads the rules of the machine's other programs. They say when a test is due, which ports deserve one, and what may have caused
-//! its result. Nothing is decided by them (ADR 0095).
+//! its result (ADR 0095). Only missed_rules.rs decides by them.
 
 use std::{
     collections::BTreeSet,
     hash::{DefaultHasher, Hash as _, Hasher as _},
 };
 
-use super::tools::{FirewallBackend, backends, run, run_words};
+use super::tools::{FirewallBackend, backends_with_rules, run, run_words};
 
 /// Of a quoted rule, in characters.
 const MAX_QUOTE: usize = 160;
@@ -22,7 +22,7 @@ impl Others {
             FirewallBackend::Iptables(..) => run(place.commands().0, &[], ""),
             FirewallBackend::Nft => run_words("nft", "--stateless --terse list ruleset"),
         };
-        Self(backends().into_iter().filter_map(|place| list(place).ok()).collect())
+        Self(backends_with_rules().into_iter().filter_map(|place| list(place).ok()).collect())
     }
 
     /// Changes with the rules, also with those of Outrigger, but not with their counters.
@@ -45,21 +45,12 @@ impl Others {
     /// One of those rules, if possible with one of `ports`.
     pub(super) fn suspect(&self, ports: &BTreeSet<u16>) -> Option<String> {
         let rank = |rule: &&str| (!numbers(rule).any(|port| ports.contains(&port)), !rule.contains("dport"));
-        let rule = self.untracking().min_by_key(rank)?;
-        Some(rule.chars().filter(|c| !c.is_control()).take(MAX_QUOTE).collect())
+        self.untracking().min_by_key(rank).map(quote)
     }
 
     /// Whether some rule may keep a user or a program from a destination.
     pub(super) fn may_filter_by_user(&self) -> bool {
         self.foreign().any(names_user)
-    }
-
-    /// Whether such a rule may miss a redirected call even if it sees its destination: it redirects, or a rule asks for that state.
-    pub(super) fn may_skip_users(&self) -> bool {
-        let has = |rule: &str, words: &[&str]| words.iter().any(|word| rule.to_lowercase().contains(word));
-        let is_for_state = |rule: &str| has(rule, &["dnat"]) && has(rule, &["accept"]);
-        self.foreign().any(|rule| names_user(rule) && has(rule, &["redirect", "dnat"]))
-            || self.may_filter_by_user() && self.foreign().any(is_for_state)
     }
 
     fn untracking(&self) -> impl Iterator<Item = &str> {
@@ -81,6 +72,11 @@ impl Others {
             !in_own_table && !in_own_chain && !is_own(line)
         })
     }
+}
+
+/// Shortens a rule for a message.
+pub(super) fn quote(rule: &str) -> String {
+    rule.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_QUOTE).collect()
 }
 
 fn names_user(rule: &str) -> bool {
@@ -109,19 +105,6 @@ mod tests {
         assert_eq!(others.untracked_ports(), [80, 443, 8080].into());
         assert_eq!(others.suspect(&[8080].into()).unwrap(), "tcp dport 8080 notrack");
         assert!(!others.may_filter_by_user());
-    }
-
-    #[test]
-    fn a_rule_for_a_user_is_suspected_only_beside_nat() {
-        let user = "-A OUTPUT -m owner --uid-owner 7 -j";
-        let state = "-A OUTPUT -m conntrack --ctstate DNAT -j ACCEPT";
-        let rules = [
-            format!("{user} DROP"),
-            state.to_owned(),
-            format!("{user} REDIRECT"),
-            format!("{state}\n{user} DROP"),
-        ];
-        assert_eq!(rules.map(|rules| Others(rules).may_skip_users()), [false, false, true, true]);
     }
 
     #[test]

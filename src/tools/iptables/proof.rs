@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, fmt::Write as _, io, net::IpAddr, time::Duratio
 
 use self::attempt::Plan;
 use super::{
-    ToolArgs, hosts,
+    ToolArgs, guards, hosts,
     networks::Network,
     others::Others,
     preserve, record,
@@ -69,13 +69,14 @@ pub(super) fn test(rules: &RedirectRules, tool: &ToolArgs, others: &Others, pati
             outbound: if is_captured { &outbound } else { &[] },
             outbound_listener: rules.outbound,
             has_names: rules.has_virtual_addresses && entrance.address.is_ipv4(),
-            is_excluded: !is_captured || rules.inbound_only.is_some_and(|only| only != family),
+            is_excluded: !is_captured,
             patience,
         };
         if let Err(error) = attempt::run(&plan, &mut report) {
             report.obstacle = Some(error.to_string());
         }
     }
+    report.ipv6_escapes = guards::ipv6_escapes(rules, tool);
     report.missing = missing(rules, tool).map(str::to_owned);
     let inbound = report.inbound.iter().filter(|one| one.fate == InboundFate::Untracked).map(|one| one.to);
     let outbound = report.outbound.iter().filter(|one| one.fate == OutboundFate::Untracked).map(|one| one.to);
@@ -98,10 +99,9 @@ pub(super) fn forget() -> io::Result<()> {
 /// A warning of what no test can find, because it is made as one user.
 pub(super) fn caveat(rules: &RedirectRules, others: &Others) -> Option<String> {
     let listener = rules.outbound?;
+    // With this table, the rules see the destinations. missed_rules.rs finds the exceptions.
     if rules.members_beside_hosts.is_some() && hosts::is_installed(rules) {
-        let text = "the list of allowed hosts redirects all calls, so rules for single users do not apply if they redirect, too, or \
-                    if an earlier outbound rule accepts the state DNAT";
-        return others.may_skip_users().then(|| text.to_owned());
+        return None;
     }
     (rules.members.is_none() && others.may_filter_by_user()).then(|| format!(
         "the firewall has rules for single users; they see captured calls go to port {listener} of loopback, so those for \

@@ -12,10 +12,10 @@ use std::{
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
-use super::{RuleArgs, rules::RedirectRules};
+use super::{RuleArgs, missed_rules, rules::RedirectRules};
 use outrigger_console::layout::Layout;
 use outrigger_net::capture::{
-    self, APPLIED_DIRECTORY, Applied, OutputFilter, Scope,
+    self, APPLIED_DIRECTORY, Applied, MissedRule, OutputFilter, Scope,
     report::{OutboundFate, Report},
 };
 use outrigger_rt::files::remove_if_exists;
@@ -29,13 +29,15 @@ pub(super) struct Record {
     pub(super) rules: RedirectRules,
     /// The time of the configuration file from which the rules are.
     pub(super) modified: Option<SystemTime>,
-    /// These three are written as a part of [`Applied`].
+    /// The remaining fields are written as a part of [`Applied`].
     #[serde(default, skip_serializing)]
     pub(super) output_filter: OutputFilter,
     #[serde(default, skip_serializing)]
     pub(super) container_stopped_at: Option<u64>,
     #[serde(default, skip_serializing)]
     pub(super) stopped_addresses: Vec<IpAddr>,
+    #[serde(default, skip_serializing)]
+    pub(super) missed_rule: Option<MissedRule>,
 }
 
 #[derive(Serialize)]
@@ -77,6 +79,18 @@ impl Record {
         }
     }
 
+    /// Looks for rules that the calls to other hosts miss, if a list of hosts captures those. While a list is held back, its cause
+    /// stays noted: the rule may be gone only for a reload of the firewall.
+    pub(super) fn follow_firewall(&mut self) {
+        self.rules.stopped_users.clear();
+        if self.rules.members_beside_hosts.is_some() {
+            self.missed_rule = missed_rules::read();
+            self.rules.stopped_users.extend(self.missed_rule.iter().flat_map(|missed| &missed.stopped_users));
+        } else if self.output_filter != OutputFilter::Blind {
+            self.missed_rule = None;
+        }
+    }
+
     /// Must be called with the [`lock`].
     pub(super) fn save(&self) -> io::Result<()> {
         let scope = self
@@ -90,6 +104,7 @@ impl Record {
             open_ports: self.rules.open_ports(),
             container_stopped_at: self.container_stopped_at,
             stopped_addresses: self.stopped_addresses.clone(),
+            missed_rule: self.missed_rule.clone(),
         };
         let content = serde_json::to_vec(&RecordFile { applied, record: self })?;
         publish(&capture::applied_file(), &content)?;

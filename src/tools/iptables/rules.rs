@@ -56,9 +56,11 @@ pub(super) struct RedirectRules {
     pub(super) has_host_list: bool,
     /// The members, if all destinations are redirected although the configuration asks only for them; see hosts.rs.
     pub(super) members_beside_hosts: Option<BTreeSet<IpAddr>>,
+    /// The users whose calls to other hosts than those members are dropped, because they would miss a rule of the firewall.
+    pub(super) stopped_users: BTreeSet<u32>,
     /// Whether the sidecar's DNS server gives out virtual addresses.
     pub(super) has_virtual_addresses: bool,
-    /// IP version of the inbound listener, if it accepts only one.
+    /// IP version of the inbound listener, if it accepts only one. The other one is redirected too, and so is refused.
     pub(super) inbound_only: Option<Family>,
     /// Users whose connections are not redirected: the sidecar and others. Ascending, at least one.
     pub(super) users: Vec<User>,
@@ -132,8 +134,6 @@ struct Rule {
 
 #[derive(Clone, Debug)]
 enum RuleMatch {
-    /// Only needed without a condition for a network, which implies the IP version.
-    Version(Family),
     Users(Vec<User>),
     ToLoopbackDevice,
     ForCaller,
@@ -216,9 +216,8 @@ impl RedirectRules {
         let is_usual = |port: &u16| *port == SSH || OWN_PORTS.iter().any(|own| own.contains(port));
         let skipped = self.skipped_inbound().0.into_iter().flatten().filter(|port| !is_usual(port));
         let open: Vec<u16> = skipped.take(MAX_PORTS + 1).collect();
-        let takes_all = matches!(self.inbound, Some((_, InboundPorts::All)))
-            && self.skip_inbound_networks.is_empty()
-            && self.inbound_only.is_none();
+        let takes_all =
+            matches!(self.inbound, Some((_, InboundPorts::All))) && self.skip_inbound_networks.is_empty();
         (takes_all && open.len() <= MAX_PORTS).then_some(open)
     }
 
@@ -234,12 +233,6 @@ impl RedirectRules {
     fn inbound_rules(&self) -> Vec<Rule> {
         let Some((to, ports)) = &self.inbound else { return Vec::new() };
         let mut rules = Vec::new();
-        let unserved =
-            Family::ALL.into_iter().find(|family| self.inbound_only.is_some_and(|only| only != *family));
-        if let Some(family) = unserved {
-            let comment = "the inbound listener has no address of this IP version";
-            rules.push(return_rule(comment, vec![RuleMatch::Version(family)]));
-        }
         if self.preserves_source {
             rules.push(return_rule(
                 "from the sidecar, with the address of a caller",
@@ -422,6 +415,7 @@ impl RedirectRules {
         Self {
             members: emptied(&self.members),
             members_beside_hosts: emptied(&self.members_beside_hosts),
+            stopped_users: BTreeSet::new(),
             strict_members: BTreeMap::new(),
             other_bridges: Vec::new(),
             ..self.clone()
@@ -461,7 +455,7 @@ impl Rule {
     /// Returns the IP version that the conditions imply; `None` means both.
     fn family(&self) -> Option<Family> {
         self.conditions.iter().find_map(|condition| match condition {
-            RuleMatch::Version(family) | RuleMatch::ToMembers(family, _) => Some(*family),
+            RuleMatch::ToMembers(family, _) => Some(*family),
             RuleMatch::From(net) | RuleMatch::To(net) | RuleMatch::NotTo(net) => Some(net.family()),
             RuleMatch::Users(_)
             | RuleMatch::ToLoopbackDevice
@@ -478,8 +472,6 @@ impl Rule {
         let mut middle = String::new();
         for condition in &self.conditions {
             match condition {
-                // Each IP version has a table of its own.
-                RuleMatch::Version(_) => {}
                 RuleMatch::Users(users) => {
                     owners = users.iter().map(|user| format!(" -m owner --uid-owner {}", user.0)).collect();
                 }
@@ -531,7 +523,6 @@ impl RuleMatch {
     fn nft(&self) -> String {
         let ip = |net: &Network| if net.family() == Family::V6 { "ip6" } else { "ip" };
         match self {
-            Self::Version(family) => format!("meta nfproto {}", family.as_str().to_lowercase()),
             Self::Users(users) => match users.as_slice() {
                 [user] => format!("meta skuid {}", user.0),
                 users => {

@@ -128,7 +128,7 @@ fn test(wanted: &RedirectRules, [v4, v6]: &[Comparison; 2]) -> Report {
         return Report { obstacle: Some("there are no rules to test".to_owned()), ..Report::default() };
     };
     let nft = backend == FirewallBackend::Nft;
-    let tool = ToolArgs { nft, no_nft: !nft, ipv6: false, no_ipv6: v6.backend.is_none() };
+    let tool = ToolArgs { nft, no_nft: !nft, ipv6: false, no_ipv6: v6.backend.is_none(), closes_ipv6: false };
     let _lock = record::test_lock();
     proof::test(wanted, &tool, &Others::read(), proof::PATIENCE)
 }

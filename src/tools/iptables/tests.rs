@@ -136,6 +136,7 @@ fn a_blocked_test_call_holds_a_list_of_hosts_back_but_never_ends_it() {
         let rules = RedirectRules { members, ..RedirectRules::everything() };
         let mut record = record::Record {
             stopped_addresses: Vec::new(),
+            missed_rule: None,
             args: RuleArgs::default(),
             rules,
             modified: None,
@@ -229,7 +230,7 @@ fn a_listener_with_one_address_takes_one_ip_version() {
     let listeners = "listeners: { transparent: true, inbound: { address: 10.0.0.5:15006 } }";
     let (result, warnings) = with_config(listeners, "");
     assert!(result.unwrap().contains("# IPv6: ip6tables-restore --noflush\n*nat\n:OUTRIGGER_INBOUND"));
-    assert!(warnings[0].starts_with("IPv6 is not redirected inbound"), "{warnings:?}");
+    assert!(warnings[0].starts_with("inbound IPv6 connections are refused"), "{warnings:?}");
     assert_eq!(with_config(listeners, "--no-ipv6").1, Vec::<String>::new());
     assert!(with_config(listeners, "--ipv6").0.unwrap_err().contains("\nhint: set"));
     let unreached = "listeners: { transparent: true, outbound: { address: 127.0.0.2:15001 } }";

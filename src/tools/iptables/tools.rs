@@ -169,13 +169,23 @@ impl FirewallBackend {
 
 /// Returns all places that may have Outrigger rules on this machine, the default ones first.
 pub(super) fn backends() -> Vec<FirewallBackend> {
+    backends_where(|table| table == "nat")
+}
+
+/// Returns all places that may have the rules of any program.
+pub(super) fn backends_with_rules() -> Vec<FirewallBackend> {
+    backends_where(|_| true)
+}
+
+/// iptables-legacy is among them if it is the default, or has a table that `is_wanted`.
+fn backends_where(is_wanted: fn(&str) -> bool) -> Vec<FirewallBackend> {
     let version = run("iptables-save", &["--version"], "").unwrap_or_default();
     let defaults_to_nft = version.contains("nf_tables");
     let mut backends = Family::ALL.map(|family| FirewallBackend::Iptables(Flavor::Default, family)).to_vec();
     for family in Family::ALL {
         if !defaults_to_nft {
             backends.push(FirewallBackend::Iptables(Flavor::NfTables, family));
-        } else if has_legacy_table(family) {
+        } else if has_legacy_table(family, is_wanted) {
             backends.push(FirewallBackend::Iptables(Flavor::Legacy, family));
         }
     }
@@ -185,12 +195,12 @@ pub(super) fn backends() -> Vec<FirewallBackend> {
 
 /// Listing the rules of iptables-legacy would create its table, which then processes every connection. So they are only
 /// listed if the table exists.
-fn has_legacy_table(family: Family) -> bool {
+fn has_legacy_table(family: Family, is_wanted: fn(&str) -> bool) -> bool {
     let tables = match family {
         Family::V4 => "/proc/net/ip_tables_names",
         Family::V6 => "/proc/net/ip6_tables_names",
     };
-    fs::read_to_string(tables).is_ok_and(|names| names.lines().any(|name| name == "nat"))
+    fs::read_to_string(tables).is_ok_and(|names| names.lines().any(is_wanted))
 }
 
 /// Runs `tool` with arguments that are separated by spaces.

@@ -122,6 +122,9 @@ fn round(
     }
     record.rules.request_file.iter().for_each(|file| events.watch(file));
     from_config::read_members(&mut record.rules, record.output_filter, warnings);
+    if checks {
+        record.follow_firewall();
+    }
     let mut has_changed = record.rules != before.rules;
     if has_changed && !(record.args.tool.nft && change_members(&before.rules, &record.rules)) {
         install::rules(&mut record, warnings)?;
@@ -137,7 +140,7 @@ fn round(
     let notes = |record: &Record| {
         (record.modified, record.output_filter, record.container_stopped_at, record.stopped_addresses.clone())
     };
-    if has_changed || notes(&record) != notes(&before) {
+    if has_changed || notes(&record) != notes(&before) || record.missed_rule != before.missed_rule {
         install::save(&record, warnings);
     }
     Ok(if record.args.tool.nft { ROUTINE } else { TICK })

@@ -3,8 +3,7 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use super::{file::DNS_PORT, machine::Machine, setup::read_configuration};
-use outrigger_config::{Config, exposure_remedy};
+use super::{exposure::exposure_warning, file::DNS_PORT, machine::Machine, setup::read_configuration};
 use outrigger_console::{failure::Failure, output::note_text};
 use outrigger_iptables::{
     preview,
@@ -84,16 +83,6 @@ pub(super) fn consequences(machine: &Machine) -> String {
          not verified:   the rules come with the start; `outrigger status` then shows what test connections find\n",
         ssh.join(", ")
     )
-}
-
-/// Warns if the application of `config` listens now where callers bypass strict mutual TLS.
-pub fn exposure_warning(config: &Config) -> Option<String> {
-    let application = config.uncaptured_application().filter(|_| config.listeners.mtls.is_strict())?;
-    let address = outrigger_net::exposed_at(application)?;
-    Some(format!(
-        "the application listens at {address}, where callers bypass mutual TLS and the access rules\n  help: {}",
-        exposure_remedy(address.port())
-    ))
 }
 
 /// The commands for root, one on each line.

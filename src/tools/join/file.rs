@@ -14,7 +14,7 @@ use outrigger_authority::joining::{Role, Settings};
 use outrigger_console::layout::Layout;
 use outrigger_identity::ServerAddress;
 use outrigger_iptables::preview::SSH_COMMENT;
-use outrigger_types::{CollectMap as _, kubernetes::INBOUND_PORT};
+use outrigger_types::{CollectMap as _, EndpointAddress, kubernetes::INBOUND_PORT};
 
 /// Names in [`Layout::config`].
 pub(super) const GOSSIP_KEY: &str = "gossip.key";
@@ -191,6 +191,14 @@ impl ConfigFile<'_> {
         if self.machine.app.is_some() && !self.machine.ssh_ports.is_empty() {
             let ports: Vec<String> = self.machine.ssh_ports.iter().map(u16::to_string).collect();
             lines.insert(1, format!("  open_ports: [{}] {SSH_COMMENT}", ports.join(", ")));
+        }
+        if self.machine.keep_port_open
+            && let Some(EndpointAddress::Tcp(application)) = &self.machine.app
+        {
+            lines.insert(
+                1,
+                format!("  open_ports: [{}] # callers may bypass the sidecar here", application.port()),
+            );
         }
         let role = self.machine.pod.as_ref().map(|pod| &pod.role);
         if let Some(PodRole::Sidecar { mtls, volume }) = role {

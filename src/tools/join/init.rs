@@ -48,6 +48,7 @@ pub struct InitArgs {
 /// Nothing was written.
 pub fn init(args: &InitArgs) -> Result<(), Failure> {
     capture::check_tools(&args.machine)?;
+    super::exposure::check_application(&args.machine)?;
     let placed = Placed::new(&args.machine)?;
     let args = &InitArgs { machine: capture::inspected(&placed.machine), ..args.clone() };
     let Settings { service, node, .. } = found(args, Origin::Command)?;

@@ -87,6 +87,7 @@ pub fn join(args: &JoinArgs) -> Result<(), Failure> {
         ));
         return Ok(());
     }
+    super::exposure::check_application(&args.machine)?;
     let Settings { service, node, role, .. } = become_member(args, Origin::Command)?;
     let start = capture::prepare_start(&args.machine);
     let ports = placed.write_environment()? + &capture::consequences(&args.machine);

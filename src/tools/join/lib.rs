@@ -5,6 +5,7 @@ mod capture;
 mod contact;
 mod disposable;
 mod draft;
+mod exposure;
 mod file;
 pub mod history;
 mod init;
@@ -25,7 +26,7 @@ mod waiting;
 use outrigger_types::SERVER_SERVICE;
 
 pub use self::{
-    capture::exposure_warning,
+    exposure::exposure_warning,
     init::{InitArgs, init},
     invite::{InviteArgs, invite},
     join::{JoinArgs, join},

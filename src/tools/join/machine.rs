@@ -53,6 +53,9 @@ pub(super) struct Machine {
     /// NAME.mesh. With systemd, the service then keeps the firewall rules
     #[arg(long, env = "OUTRIGGER_CAPTURE", value_parser = clap::builder::BoolishValueParser::new())]
     pub(super) capture: bool,
+    /// Accept that callers reach the application's port past the sidecar, for example because a firewall closes it
+    #[arg(long, requires = "app", conflicts_with = "capture")]
+    pub(super) keep_port_open: bool,
     /// Whether `outrigger iptables watch` will run. Beside a container that starts from variables, it does not.
     #[arg(skip)]
     pub(super) has_watch: bool,

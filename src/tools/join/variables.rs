@@ -23,6 +23,7 @@ use outrigger_console::{
     layout::Layout,
 };
 use outrigger_identity::PodVolume;
+use outrigger_net::capture::gate::Gate;
 use outrigger_rt::files::Existing;
 
 /// Returns the configuration file for `run` without `--config`. If there is none of the user, and variables ask for it, the
@@ -94,10 +95,13 @@ pub fn wait_for_capture(dir: Option<&Path>, options: &str) -> Result<(), Failure
     own_pod(Layout::find(dir))?.wait_for_capture(&name, options)
 }
 
-/// Keeps the kubelet from starting the application of this pod before its sidecar is ready again. Never fails, because the kubelet
-/// would kill the sidecar, which has the same cause to report.
-pub fn hold_pod(dir: Option<&Path>) {
-    let _ = own_pod(Layout::find(dir)).and_then(|pod| pod.hold());
+/// Keeps the kubelet from starting the application of this pod in a new sandbox, until that has its rules and a ready sidecar.
+/// Does not fail, because the kubelet would only kill the sidecar and go on. But it starts nothing while this hook runs.
+pub fn hold_pod() {
+    let gate = Gate::of_pod();
+    while gate.shut_in_new_sandbox().is_err() {
+        std::thread::sleep(std::time::Duration::from_secs(1));
+    }
 }
 
 /// Returns the configuration that this container would write at its first start, if it has the variables of a sidecar or a server

@@ -91,6 +91,16 @@ async fn an_audit_fails_a_denial_but_not_a_permission() {
 }
 
 #[tokio::test]
+async fn a_list_of_hosts_is_not_reported_as_enforced_without_capture() {
+    let (server, _shop) = mesh().await;
+    let set = ["policies", "set", "shop", "egress.hosts=[a.example]", "--force"];
+
+    fails_to_enforce(&server, &set, "it has no capture").await;
+    assert!(server.succeed(&["state", "sidecars"]).await.contains("shop-1 it has no capture"));
+    server.succeed(&["policies", "set", "shop", "egress.mode=audit", "--force"]).await;
+}
+
+#[tokio::test]
 #[ignore = "full level: takes seconds with a store, and those tests take turns"]
 async fn one_command_takes_over_what_members_knew_beyond_a_backup() {
     let (mut server, mut shop) = mesh().await;

@@ -120,6 +120,11 @@ spec:
     - name: proxied
       expression: >-
         variables.places.filter(p, !variables.captures && !p.container.?env.orValue([]).exists(v, v.name == 'http_proxy'))
+    # An init container that a webhook has put before the sidecar must not wait for it.
+    - name: gated
+      expression: >-
+        variables.places.filter(p, variables.captures && (!variables.isInjected || p.at.startsWith('/spec/containers/'))
+          && !p.container.?volumeMounts.orValue([]).exists(m, m.mountPath == '{{ $added.gate.mountPath }}'))
     # Our containers with their JSON pointers, if the pod has them already.
     - name: own
       expression: >-
@@ -135,6 +140,9 @@ spec:
           {{- include "outrigger.injection.redirect" . | nindent 10 }}
           + variables.pausing.filter(p, !has(p.container.lifecycle)).map(p, JSONPatch{op: 'add', path: p.at + '/lifecycle', value: {}})
           + variables.pausing.map(p, JSONPatch{op: 'add', path: p.at + '/lifecycle/preStop', value: {'sleep': {'seconds': variables.pause}}})
+          + variables.gated.filter(p, !has(p.container.volumeMounts)).map(p, JSONPatch{op: 'add', path: p.at + '/volumeMounts', value: []})
+          + variables.gated.map(p, JSONPatch{op: 'add', path: p.at + '/volumeMounts/0',
+              value: {{ include "outrigger.injection.literal" $added.gate }}})
           + variables.proxied.filter(p, !has(p.container.env)).map(p, JSONPatch{op: 'add', path: p.at + '/env', value: []})
           + variables.proxied.map(p, JSONPatch{op: 'add', path: p.at + '/env/-',
               value: {'name': 'http_proxy', 'value': 'http://127.0.0.1:15001'}})
@@ -176,16 +184,17 @@ spec:
             JSONPatch{op: 'add', path: '/spec/initContainers/0/securityContext/capabilities/add', value: ['NET_RAW']},
             JSONPatch{op: 'replace', path: '/spec/initContainers/0/securityContext/runAsGroup', value: 1338},
             JSONPatch{op: 'add', path: '/spec/initContainers/0/command', value: {{ toJson $added.preserveSource }}}])
-          + (!variables.captures ? [] :
-            {{- if include "outrigger.nodeAgent" . }}
+          + (!variables.captures ? [JSONPatch{op: 'add', path: '/spec/initContainers/0/env/-',
+              value: {{ include "outrigger.injection.literal" $added.withoutCapture }}}] :
             [JSONPatch{op: 'add', path: '/spec/initContainers/0/lifecycle/postStart',
-              value: {{ include "outrigger.injection.literal" $added.hold }}},
-            JSONPatch{op: 'add', path: '/spec/initContainers/0/args/-',
+              value: {{ include "outrigger.injection.literal" $added.hold }}}] +
+            {{- if include "outrigger.nodeAgent" . }}
+            [JSONPatch{op: 'add', path: '/spec/initContainers/0/args/-',
               value: '--ask-node={{ slice $added.rules.args 2 | join " " }}' + variables.options.map(option, ' ' + string(option)).join('')}])
             {{- else }}
             [JSONPatch{op: 'add', path: '/spec/initContainers/0', value: {{ include "outrigger.injection.literal" $added.rules }}},
-              JSONPatch{op: 'add', path: '/spec/initContainers/0/env',
-                value: [{'name': 'OUTRIGGER_MESH_PORT', 'value': string(variables.meshPort)}]}]
+              JSONPatch{op: 'add', path: '/spec/initContainers/0/env/-',
+                value: {'name': 'OUTRIGGER_MESH_PORT', 'value': string(variables.meshPort)}}]
             + {{- include "outrigger.injection.resources" . | nindent 12 }}
             + variables.options.map(option, JSONPatch{op: 'add', path: '/spec/initContainers/0/args/-', value: string(option)}))
             {{- end }}

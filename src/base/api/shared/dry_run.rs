@@ -65,6 +65,12 @@ pub struct DryRunItem {
     /// The outcome with the additional rules.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub with: Option<DryRunOutcome>,
+    /// How a denied caller can reach the application past this sidecar.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bypass: Option<String>,
+    /// The port of the application, if `mtls.open_ports` lists it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub open_port: Option<u16>,
 }
 
 /// The sidecar that answers.

@@ -50,6 +50,12 @@ pub struct SidecarStanding {
     /// Why a rule that denies stops no call here, although it is applied.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unenforced: Option<String>,
+    /// How callers can reach the application past this sidecar, and so past its rules and rate limits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub inbound_bypass: Option<String>,
+    /// Why its list of allowed hosts misses calls of the application.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outbound_bypass: Option<String>,
 }
 
 /// An entry that a sidecar rejects.

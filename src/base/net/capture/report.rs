@@ -34,6 +34,8 @@ pub struct Report {
     pub missing: Option<String>,
     /// A rule of another program that turns off the tracking of connections. It only suggests a cause.
     pub suspect: Option<String>,
+    /// Whether IPv6 is neither redirected nor closed, because ip6tables does not work. Then it cannot be tested either.
+    pub ipv6_escapes: bool,
 }
 
 /// A connection that has arrived at a network interface.

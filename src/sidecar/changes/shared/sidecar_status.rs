@@ -78,6 +78,12 @@ struct SidecarStatus {
     /// Why a rule that denies stops no call there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     unenforced: Option<String>,
+    /// How callers get around it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    inbound_bypass: Option<String>,
+    /// Why its list of allowed hosts misses calls.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    outbound_bypass: Option<String>,
 }
 
 /// Responds to another sidecar.
@@ -91,12 +97,20 @@ async fn wait_for_status(state: &ProcessState, request: &StatusRequest) -> Sidec
     const OBSTACLE: &str =
         "its firewall does not redirect calls to other hosts yet; `outrigger status` there says why";
     let started = clock::now();
-    let status = wait_for_revision(state, request).await;
-    let status = SidecarStatus { unenforced: unenforced(&state.running(), request), ..status };
+    let mut status = wait_for_revision(state, request).await;
+
+    let running = state.running();
+    status.inbound_bypass = run_blocking(|| running.inbound_bypass());
+    status.outbound_bypass = running.outbound_bypass();
+    status.unenforced = unenforced(&running, request).or_else(|| status.inbound_bypass.clone());
+
     while let Some(pending) = pending_list(&state.running(), request) {
         if clock::now().since(started) >= Duration::from_millis(request.wait_ms) {
             let revision = Revision(pending.min(request.revision).0.saturating_sub(1));
-            return SidecarStatus { revision, obstacle: Some(OBSTACLE.to_owned()), ..status };
+            let missed_rule = state.running().capture.missed_rule;
+            let obstacle =
+                missed_rule.map_or_else(|| OBSTACLE.to_owned(), |missed| missed.describe_held_list());
+            return SidecarStatus { revision, obstacle: Some(obstacle), ..status };
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -156,6 +170,8 @@ fn local_status(view: &SharedView, key: Option<&str>) -> SidecarStatus {
         left_out: records().filter_map(left_out).take(MAX_REJECTED).collect(),
         obstacle: None,
         unenforced: None,
+        inbound_bypass: None,
+        outbound_bypass: None,
     }
 }
 
@@ -268,6 +284,8 @@ fn item(
             item.revision = Some(status.revision.0);
             item.left_out = Some(status.left_out.clone());
             item.unenforced.clone_from(&status.unenforced);
+            item.inbound_bypass.clone_from(&status.inbound_bypass);
+            item.outbound_bypass.clone_from(&status.outbound_bypass);
             match (&request.key, &status.state) {
                 _ if status.revision < request.revision => {
                     item.reason.clone_from(&status.obstacle);

@@ -351,6 +351,7 @@ fn limits_capture(finding: &Finding<'_>) -> bool {
                 | CaptureGap::Destinations
                 | CaptureGap::OutboundRule(_)
         ) | Fact::Tested(outrigger_net::capture::report::Fault::Blocked)
+            | Fact::MissedRule(_)
     )
 }
 

@@ -50,6 +50,7 @@ pub(crate) enum Fact<'a> {
     Reported(&'a Condition),
     Capture(CaptureGap),
     Tested(&'a Fault),
+    MissedRule(&'a outrigger_net::capture::MissedRule),
     /// The entries in the kernel's table of connections, and their limit.
     Tracked(u64, u64),
     Exposed(SocketAddr),

@@ -111,6 +111,8 @@ observed! {
         capture_gap: Option<CaptureGap>,
         /// What test connections have found wrong.
         capture_faults: Vec<Fault>,
+        /// A rule of the firewall that a list of hosts defeats, or would defeat.
+        missed_rule: Option<outrigger_net::capture::MissedRule>,
         /// The port of an application that listens, and does not answer the connections for members.
         silent_application: Option<u16>,
         /// The entries in the kernel's table of connections, and their limit.

@@ -87,6 +87,10 @@ fn text(finding: &Finding<'_>, view: View) -> String {
         Fact::Reported(condition) => condition.text.clone(),
         Fact::Capture(gap) => capture(gap),
         Fact::Tested(fault) => fault.to_string(),
+        Fact::MissedRule(missed) if finding.observer.hosts.as_ref().is_some_and(|hosts| hosts.is_pending) => {
+            missed.describe_held_list()
+        }
+        Fact::MissedRule(missed) => missed.describe_enforced_list(),
         Fact::Tracked(count, limit) => {
             format!("the kernel tracks {count} of at most {limit} connections{lead}")
         }

@@ -15,6 +15,7 @@ use crate::{
 };
 use outrigger_policy::authz::{Action, EnforcementMode, Port, Reason, RuleParams, is_header_alias};
 use outrigger_proxy::dry_run::{Check, DryRun};
+use outrigger_rt::run_blocking;
 use outrigger_snapshot::listeners::MtlsMode;
 use outrigger_types::{Direction, SpiffeId};
 
@@ -29,7 +30,20 @@ impl Question for Inbound {
     type Answer = Answer;
 
     async fn answer(&self, sidecar: &Sidecar, role: Role) -> Result<Answer, String> {
-        let local = &Local::of(sidecar, role).await?;
+        let local = Local::of(sidecar, role).await?;
+        let mut answer = self.decide(&local)?;
+
+        if answer.ends.iter().any(|end| end.outcome == Outcome::Rejected)
+            && let Some(bypass) = run_blocking(|| local.parts.state.running().inbound_bypass())
+        {
+            answer.step("status", bypass).problem();
+        }
+        Ok(answer)
+    }
+}
+
+impl Inbound {
+    fn decide(&self, local: &Local) -> Result<Answer, String> {
         let (mut answer, listeners) = (Answer::default(), &local.config.listeners);
         let (service, inbound) = (&local.config.directory.local.name, &local.snapshot.inbound);
         let caller =
@@ -90,9 +104,7 @@ impl Question for Inbound {
         }
         Ok(answer)
     }
-}
 
-impl Inbound {
     fn port(&self, local: &Local) -> Port {
         local.snapshot.inbound.port_for(self.request.pod_port)
     }

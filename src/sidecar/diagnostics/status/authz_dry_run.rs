@@ -128,7 +128,11 @@ impl RequestEvaluator {
         };
         let node = bundle.mesh.as_ref().map(|mesh| mesh.node.to_string());
         let sidecar = Some(DryRunSidecar { node, service: bundle.directory.local.name.to_string() });
-        DryRunItem { sidecar, outcome, with }
+        let open_port = match request.port {
+            Port::Application(port) if bundle.listeners.mtls.open_ports.contains(&port) => Some(port),
+            Port::Application(_) | Port::Program(_) | Port::Socket | Port::Undecided => None,
+        };
+        DryRunItem { sidecar, outcome, with, bypass: run_blocking(|| running.inbound_bypass()), open_port }
     }
 
     /// The configuration with these additional rules, which replace existing ones with the same name.
@@ -293,5 +297,5 @@ fn failed(error: String) -> DryRunOutcome {
 }
 
 fn failed_item(error: String) -> DryRunItem {
-    DryRunItem { sidecar: None, outcome: failed(error), with: None }
+    DryRunItem { outcome: failed(error), ..DryRunItem::default() }
 }

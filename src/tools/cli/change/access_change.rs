@@ -1,8 +1,8 @@
-//! Finds the access rules and the lists of allowed hosts in a change, and judges whether a sidecar enforces them.
+//! Finds the access rules, the lists of allowed hosts and the rate limits in a change, and judges whether a sidecar enforces them.
 
 use bytes::Bytes;
 
-use outrigger_api::shared::{SharedChange, SharedEntry, SidecarStanding};
+use outrigger_api::shared::{EntryDifference, SharedChange, SharedEntry, SidecarStanding};
 use outrigger_config::{Record, RecordKind};
 use outrigger_process::cut_off;
 
@@ -14,12 +14,20 @@ pub(super) struct AccessChange {
     denials: Vec<String>,
     /// Whether a call may be denied that was allowed.
     may_deny: bool,
+    /// Whether it writes a list of allowed hosts that is meant to deny calls.
+    limits_hosts: bool,
+    /// The destination of each rate limit that it writes; `None` for one that may apply to several services.
+    rate_limited: Vec<Option<String>>,
 }
 
 impl AccessChange {
     pub(super) fn of_change(change: &SharedChange) -> Self {
+        Self::of_differences(&change.items)
+    }
+
+    pub(super) fn of_differences<'a>(items: impl IntoIterator<Item = &'a EntryDifference>) -> Self {
         let mut access = Self::default();
-        for item in &change.items {
+        for item in items {
             let texts = [&item.before, &item.after]
                 .map(|side| Some(side.as_ref()?.content.value.as_deref().unwrap_or_default()));
             access.add(&item.key, texts);
@@ -50,22 +58,52 @@ impl AccessChange {
             self.keys.push(key.to_owned());
             return;
         }
+        if key.starts_with(RecordKind::Limit.prefix()) {
+            self.rate_limited.extend(after.map(|limit| limit.sole_destination()));
+            return;
+        }
+
         let hosts =
             |policy: Option<Record>| Some(policy.filter(Record::has_egress)?.to_json()?["egress"].take());
-        if hosts(before) != hosts(after) {
+        let new_hosts = hosts(after);
+        if hosts(before) != new_hosts {
+            self.limits_hosts |= new_hosts.is_some_and(|list| list["mode"] != "audit");
             self.keys.push(key.to_owned());
         }
+    }
+
+    /// Whether the change has nothing that a sidecar must enforce.
+    pub(super) fn is_empty(&self) -> bool {
+        self.keys.is_empty() && self.rate_limited.is_empty()
     }
 
     /// Whether `sidecar` lacks it, but may only be slow or starting.
     pub(super) fn awaits(&self, sidecar: &SidecarStanding) -> bool {
         let is_slow = matches!(&*sidecar.state, "behind" | "silent")
             && sidecar.reason.as_deref() != Some(cut_off::REASON);
-        !self.keys.is_empty() && is_slow && self.obstacle(sidecar).is_some()
+        is_slow && self.access_obstacle(sidecar).is_some()
     }
 
     /// Why `sidecar` does not enforce it; `None` if it does, or need not.
     pub(super) fn obstacle(&self, sidecar: &SidecarStanding) -> Option<String> {
+        self.access_obstacle(sidecar).or_else(|| self.rate_limit_obstacle(sidecar))
+    }
+
+    /// A sidecar that is late with a rate limit gets it soon, but callers who go around the sidecar never meet it.
+    fn rate_limit_obstacle(&self, sidecar: &SidecarStanding) -> Option<String> {
+        let is_for_sidecar = |destination: &Option<String>| {
+            destination.as_ref().is_none_or(|service| *service == sidecar.service)
+        };
+        if sidecar.state == "elsewhere" || !self.rate_limited.iter().any(is_for_sidecar) {
+            return None;
+        }
+        sidecar.inbound_bypass.clone()
+    }
+
+    fn access_obstacle(&self, sidecar: &SidecarStanding) -> Option<String> {
+        if self.keys.is_empty() {
+            return None;
+        }
         let reason = |otherwise: &str| Some(sidecar.reason.as_deref().unwrap_or(otherwise).to_owned());
         let rejected = sidecar
             .left_out
@@ -80,7 +118,9 @@ impl AccessChange {
             ("untold", _) => Some("its release cannot tell".to_owned()),
             ("no_store", _) => Some("it does not use this store".to_owned()),
             (_, Some(entry)) => Some(format!("it rejects `{}`: {}", entry.key, entry.reason)),
-            (_, None) => sidecar.unenforced.clone().filter(|_| self.may_deny),
+            _ if self.may_deny && sidecar.unenforced.is_some() => sidecar.unenforced.clone(),
+            _ if self.limits_hosts => sidecar.outbound_bypass.clone(),
+            _ => None,
         }
     }
 }
@@ -125,6 +165,27 @@ mod tests {
             ([Some(ALLOW), Some(ALLOW)], true),
         ] {
             assert_eq!(change("intentions/a", texts).obstacle(&auditing).is_some(), expected, "{texts:?}");
+        }
+    }
+
+    #[test]
+    fn a_way_around_the_sidecar_stands_in_the_way_only_of_a_restriction_that_it_avoids() {
+        let standing = |field: &str| parsed(&json!({ "state": "current", "service": "shop", field: "open" }));
+        let sidecars: [SidecarStanding; 2] = ["inbound_bypass", "outbound_bypass"].map(standing);
+        let hosts = "egress: { hosts: [a.example] }";
+        let limit = "{ rate: 1/s, destination: shop }";
+
+        for (key, texts, expected) in [
+            ("ratelimits/a", [None, Some(limit)], [true, false]),
+            ("ratelimits/a", [None, Some("{ rate: 1/s, destination: web }")], [false, false]),
+            ("ratelimits/a", [Some(limit), None], [false, false]),
+            ("policies/shop", [None, Some(hosts)], [false, true]),
+            ("policies/shop", [None, Some("egress: { hosts: [], mode: audit }")], [false, false]),
+            ("policies/shop", [Some(hosts), None], [false, false]),
+        ] {
+            let access = change(key, texts);
+            let found = sidecars.each_ref().map(|sidecar| access.obstacle(sidecar).is_some());
+            assert_eq!(found, expected, "{key} {texts:?}");
         }
     }
 

@@ -21,6 +21,7 @@ use outrigger_console::{
                   shown only if you ask a sidecar of that service, or have the operator token.\n\n\
                   Without --method and --path, it also says if a TCP connection would get another answer than the\n\
                   request, for which --expect holds. A service with `protocol: tcp` decides only about connections.\n\n\
+                  If a denied caller can go around the sidecar, it names the port, and `--expect denied` fails.\n\n\
                   Exit codes: 0 success, 1 a decision differs from --expect, 2 usage error, 4 cannot reach the\n\
                   sidecar, 5 no sidecar of the service is known, 6 access denied.\n\n\
                   Examples:\n  \
@@ -109,7 +110,7 @@ pub(super) fn test(args: &TestArgs) -> Result<(), Failure> {
         let action = outcome.and_then(|outcome| outcome.decision.as_ref()).map(|decision| &*decision.action);
         args.expect.is_none_or(|expected| match expected {
             Expected::Allowed => action == Some("allow"),
-            Expected::Denied => action == Some("deny"),
+            Expected::Denied => action == Some("deny") && item.bypass.is_none(),
         })
     };
     // A sidecar never sends an empty list.
@@ -121,16 +122,37 @@ fn format_decisions(response: &DryRunReport, has_proposed: bool, subject: Subjec
     let items = response.items.iter();
     let row = |item: &DryRunItem| {
         let DryRunSidecar { node, service } = item.sidecar.clone().unwrap_or_default();
-        [optional_cell(node), cell(service), outcome(item.outcome.clone(), subject)]
+        [
+            optional_cell(node),
+            cell(service),
+            outcome(item.outcome.clone(), subject) + &way_around(item, &item.outcome),
+        ]
     };
     if !has_proposed {
         return format_columns(["NODE", "SERVICE", "DECISION"], items.map(row));
     }
     let rows = items.map(|item| {
         let [node, service, now] = row(item);
-        [node, service, now, outcome(item.with.clone().unwrap_or_default(), subject)]
+        let proposed = item.with.clone().unwrap_or_default();
+        let around = way_around(item, &proposed);
+        [node, service, now, outcome(proposed, subject) + &around]
     });
     format_columns(["NODE", "SERVICE", "NOW", "WITH THE FILE"], rows)
+}
+
+/// What follows a denial that the caller can go around; otherwise empty.
+fn way_around(item: &DryRunItem, outcome: &DryRunOutcome) -> String {
+    let mut decisions = outcome.decision.iter().chain(&outcome.connection);
+    if !decisions.any(|decision| decision.action == "deny") {
+        return String::new();
+    }
+    match (&item.bypass, item.open_port) {
+        (Some(bypass), _) => format!(", but {}", printable(bypass)),
+        (None, Some(port)) => {
+            format!(", but `mtls.open_ports` lets callers use port {port} past the sidecar")
+        }
+        (None, None) => String::new(),
+    }
 }
 
 fn outcome(outcome: DryRunOutcome, subject: Subject) -> String {
@@ -196,6 +218,22 @@ mod tests {
         assert!(
             with.contains("denied because no rule matches ") && with.contains("  unknown: OR104: unknown\n"),
             "{with}"
+        );
+    }
+
+    #[test]
+    fn a_denial_names_the_port_at_which_it_can_be_bypassed() {
+        let response = json!({ "items": [
+            { "node": "a", "service": "shop", "action": "deny", "rule": "r", "bypass": "callers reach port 80" },
+            { "node": "b", "service": "shop", "action": "deny", "rule": "r", "open_port": 81 },
+            { "node": "c", "service": "shop", "action": "allow", "rule": "r", "bypass": "callers reach port 82" },
+        ] });
+        assert_eq!(
+            format_decisions(&parsed(&response), false, Subject::Request),
+            "NODE  SERVICE  DECISION\n\
+             a     shop     denied by `r`, but callers reach port 80\n\
+             b     shop     denied by `r`, but `mtls.open_ports` lets callers use port 81 past the sidecar\n\
+             c     shop     allowed by `r`\n"
         );
     }
 

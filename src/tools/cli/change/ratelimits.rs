@@ -16,7 +16,7 @@ use outrigger_console::{
                   instance of a service counts separately, unless the limit has `scope: mesh`.\n\n\
                   Exit codes: 0 success, 1 failed, 2 usage error, 3 invalid limit, 4 cannot reach the sidecar, 5 no\n\
                   such limit, or no store, 6 access denied, 7 a sidecar rejected the change, or --cas does not match,\n\
-                  8 timeout: the write may have happened.\n\n\
+                  8 callers can go around a sidecar with the limit, or timeout: the write may have happened.\n\n\
                   Examples:\n  \
                   outrigger ratelimits ls\n  \
                   echo '{ rate: 100/s, key: source_address, destination: shop }' | outrigger ratelimits put shop -f -\n  \

@@ -96,8 +96,13 @@ pub(super) fn table(response: &SidecarList) -> String {
             [cell(&item.node), cell(&rejected.key), rejected.revision.to_string(), cell(&rejected.reason)]
         })
     });
+    let unenforced = items.iter().flat_map(|item| {
+        let reasons = item.unenforced.iter().chain(&item.outbound_bypass);
+        reasons.map(move |reason| [cell(&item.node), printable(reason)])
+    });
     format_columns(["NODE", "SERVICE", "STATE", "REVISION", "REJECTED"], items.iter().map(row))
         + &section("rejected entries", ["NODE", "KEY", "REVISION", "REASON"], rejected)
+        + &section("not enforced", ["NODE", "REASON"], unenforced)
 }
 
 #[cfg(test)]

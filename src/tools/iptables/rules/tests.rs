@@ -225,11 +225,10 @@ fn each_exempt_user_appears_in_every_owner_rule() {
 }
 
 #[test]
-fn a_listener_of_one_ip_version_gets_nothing_of_the_other() {
+fn a_listener_of_one_ip_version_does_not_leave_the_other_open() {
     let only = RedirectRules { inbound_only: Some(Family::V4), ..RedirectRules::everything() };
-    assert!(lines(&only, Family::V6).starts_with("-A OUTRIGGER_INBOUND -p tcp -j RETURN\n"));
-    assert_eq!(lines(&only, Family::V4), lines(&RedirectRules::everything(), Family::V4));
-    assert!(only.nft(true).contains("  chain inbound {\n    meta nfproto ipv6 return comment"));
+    assert_eq!(lines(&only, Family::V6), lines(&RedirectRules::everything(), Family::V6));
+    assert_eq!(only.nft(true), RedirectRules::everything().nft(true));
 }
 
 #[test]

@@ -4,7 +4,6 @@
 mod api_server;
 mod capture;
 mod contact;
-mod hold;
 #[cfg(test)]
 mod tests;
 

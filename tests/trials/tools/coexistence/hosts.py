@@ -1,5 +1,6 @@
 """Machines whose own settings get in the way of capture. What the status says about each port is what a caller finds."""
 
+import shlex
 import socket
 from pathlib import Path
 
@@ -17,6 +18,12 @@ iptables -P INPUT DROP"""
 CIS_FIREWALL = f"""{INBOUND_FIREWALL}; iptables -A OUTPUT -o lo -j ACCEPT; iptables -I INPUT 2 -s 127.0.0.0/8 -j DROP
 for protocol in tcp udp icmp; do iptables -A OUTPUT -p $protocol -m state --state NEW,ESTABLISHED -j ACCEPT; done
 iptables -P OUTPUT DROP; iptables -P FORWARD DROP; for chain in INPUT OUTPUT FORWARD; do ip6tables -P $chain DROP; done"""
+# It comes first on the path, and answers as on a kernel without the module ip6table_nat.
+IP6TABLES_SAVE = "/usr/local/sbin/ip6tables-save"
+WITHOUT_NAT = """#!/bin/sh
+case "$*" in *nat*) echo "Cannot initialize: Table does not exist" >&2; exit 1 ;; esac
+exec /usr/sbin/ip6tables-save "$@"
+"""
 HEALTHY = {8080: "redirected served", 9090: "redirected served"}
 BEHIND_FIREWALL = HEALTHY | {9091: "redirected not verified"}
 
@@ -192,19 +199,95 @@ def full_table() -> None:
         site.agrees(HEALTHY)
 
 
+def escaping_ipv6() -> None:
+    with Site("IPv6 that cannot be redirected") as site:
+        shop, over_ipv6 = site.shop, "[fd00::3]:9092"
+        apply = f"outrigger iptables apply -c {CONFIG} --uid outrigger"
+        site.outside.run("ip address add fd00::1/64 dev lan nodad")
+        shop.run("ip address add fd00::3/64 dev lan nodad; systemd-run echo_app --workers=1 --listen=[::]:9092")
+        shop.serve(8080)
+        site.reaches(site.outside, over_ipv6)
+
+        site.step = "without the table `nat` of ip6tables"
+        shop.path(IP6TABLES_SAVE).write_text(WITHOUT_NAT, encoding="utf-8")
+        shop.run(f"chmod +x {IP6TABLES_SAVE}")
+        site.join("--no-nft")
+        site.reaches(site.web, APP)
+        site.misses(site.outside, over_ipv6, APP)
+        shop.run("ip6tables -t mangle -F")
+        site.soon(lambda: not site.outside.gets(over_ipv6), "`watch` closes it again after a flush")
+        shop.run(f"{apply} --no-nft --no-ipv6")
+        site.reaches(site.outside, over_ipv6)
+
+        site.step = "without ip6tables"
+        shop.path(IP6TABLES_SAVE).write_text("#!/bin/sh\nexit 1\n", encoding="utf-8")
+        done = shop.attempt(f"{apply} --no-nft")
+        site.check(done.returncode == 1 and "neither redirected nor closed" in done.stdout, "`apply` fails", done.stdout)
+        site.misses(site.outside, APP)
+        deny = "outrigger intentions deny batch --to shop"
+        site.soon(lambda: site.web.attempt(deny).returncode == 8, "so does a denial", shop.status)
+
+        site.step = "with an inbound listener for IPv4 only"
+        shop.run(f"rm {IP6TABLES_SAVE} /etc/default/outrigger")
+        shop.configure("listeners.inbound", f"{{ address: {SHOP}:15006 }}")
+        shop.run("systemctl restart outrigger")
+        site.reaches(site.web, APP)
+        site.misses(site.outside, over_ipv6, APP)
+        site.soon(lambda: site.web.succeeds(deny), "a denial succeeds", shop.status)
+
+
+def at_terminal(command: str) -> str:
+    return f"script --quiet --return --command {shlex.quote(command)} /dev/null"
+
+
+def check_restrictions(site: Site, code: int) -> None:
+    """Each command that restricts the callers of `shop` exits with `code`, and names the port if it fails."""
+    web = site.web
+    web.run("outrigger intentions allow web --to shop --force")
+    rule = "echo 'intentions: {{ admin: {{ source: admin, destination: shop, action: allow{} }} }}' | outrigger apply -f - --force"
+    web.run(f"outrigger intentions rm admin || true; {rule.format('')}")
+    narrowed = rule.format(", permissions: [{ path: /a }]")
+
+    # The second `apply` has nothing to write.
+    for command in ("outrigger intentions deny batch --to shop", "outrigger intentions rm web/shop --force", narrowed, narrowed,
+                    "echo '{ rate: 100/s, destination: shop }' | outrigger ratelimits put all -"):
+        done = web.attempt(command)
+        site.check(done.returncode == code and (APP in done.stdout) == (code != 0), f"{command} exits with {code}", done.stdout)
+
+    test = web.attempt("outrigger intentions test --from batch --to shop --expect denied")
+    site.check((test.returncode != 0) == (APP in test.stdout) == (code != 0), "`intentions test` agrees", test.stdout)
+    listed = web.run("outrigger state sidecars")
+    site.check((APP in listed) == (code != 0), "so does `state sidecars`", listed)
+
+
 def without_capture() -> None:
     with Site("no capture") as site:
         shop = site.shop
         shop.serve(8080)
-        said = shop.run(f"{site.web.run('outrigger invite shop 2>/dev/null').strip()} --app 127.0.0.1:8080")
-        site.check(f"listens at {APP}" in said, "`join` warns of an application on all addresses", said)
+        join = f"{site.web.run('outrigger invite shop 2>/dev/null').strip()} --app 127.0.0.1:8080"
+        init = "outrigger init --service shop --app 127.0.0.1:8080"
+        for command in (init, join):
+            done = shop.attempt(at_terminal(command))
+            has_remedies = all(remedy in done.stdout for remedy in (APP, "127.0.0.1:8080", "--capture", "--keep-port-open"))
+            site.check(done.returncode == 2 and has_remedies and not shop.path(CONFIG).exists(),
+                       f"at a terminal, `{command.split()[1]}` refuses an application on all addresses", done.stdout)
+        said = shop.run(f"{at_terminal(init + ' --dir /tmp/open --keep-port-open')}; cat /tmp/open/outrigger.yaml")
+        site.check("open_ports: [8080]" in said and "warning" not in said, "unless its port is open on purpose", said)
+
+        said = shop.run(join)
+        site.check(f"listens at {APP}" in said, "a script joins with the same invitation, and gets a warning", said)
         site.check(f"listens at {APP}" in (said := shop.run("outrigger check --strict")), "so does `check`", said)
         shop.run("systemctl enable --now outrigger")
         site.agrees({}, "application-exposed", APP)
         site.reaches(site.outside, APP)
+        check_restrictions(site, 8)
+
         shop.configure("mtls.open_ports", "[8080]")
         site.step = "acknowledged"
         site.agrees({})
+        said = site.web.run("outrigger intentions deny batch --to shop; outrigger intentions test --from batch --to shop")
+        site.check("port 8080" in said, "a denial succeeds, and `intentions test` still names the port", said)
+
         shop.run("systemctl stop port-8080; systemd-run echo_app --workers=1 --listen=127.0.0.1:8080")
         wait_for(lambda: shop.gets("127.0.0.1:8080"), "the application listens", PATIENCE_SECONDS)
         shop.configure("mtls.open_ports", "[]")
@@ -212,7 +295,8 @@ def without_capture() -> None:
         site.step = "on loopback"
         site.agrees({})
         site.misses(site.outside, APP)
+        check_restrictions(site, 0)
 
 
 CASES = [notrack, notrack_no_nft, earlier_nat, without_ipv6, cis_firewall, without_tools, bridge, bridge_no_nft, full_table,
-         without_capture]
+         escaping_ipv6, without_capture]

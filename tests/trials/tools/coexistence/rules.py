@@ -24,6 +24,20 @@ table inet mine {
   chain late { type filter hook output priority 2147483646; meta skuid games meta l4proto tcp jump confined; }
 }
 END"""
+# Each keeps `nobody` from port 443 in a way that a redirected call would miss. The second command removes the rules.
+NOBODY = "-p tcp --dport 443 -m owner --uid-owner nobody"
+MISSED_RULES = {
+    "postrouting": ("nft 'add table inet late; add chain inet late out { type filter hook postrouting priority 0; }; "
+                    "add rule inet late out meta skuid nobody tcp dport 443 drop'", "nft delete table inet late"),
+    "postrouting of iptables-legacy": (f"iptables-legacy -t mangle -A POSTROUTING -o lan {NOBODY} -j DROP",
+                                       "iptables-legacy -t mangle -F POSTROUTING"),
+    "the state DNAT": (f"iptables -A OUTPUT -m conntrack --ctstate DNAT -j ACCEPT; iptables -A OUTPUT {NOBODY} -j REJECT",
+                       "iptables -F OUTPUT"),
+    "a forced proxy": (f"iptables -t nat -A OUTPUT {NOBODY} -j REDIRECT --to-ports 9040",
+                       f"iptables -t nat -D OUTPUT {NOBODY} -j REDIRECT --to-ports 9040"),
+    "a route for one user": ("ip link add name vpn up type bridge; ip route add default dev vpn table 51; "
+                             "ip rule add uidrange 65534-65534 table 51", "ip rule delete table 51; ip link delete vpn"),
+}
 # The marks of Cilium's proxy, the one that Podman masquerades, and the two of kube-proxy.
 MARKS = """ip link add cilium_host up type veth peer name cilium_net; ip link set cilium_net up
 ip rule add priority 9 fwmark 0x200/0xf00 table 2004; ip route add local default dev lo table 2004
@@ -141,10 +155,6 @@ def user_rules(options: str = "") -> None:
         site.check(are_rejected(), "they hold at once")
         shop.run("nft flush table inet outrigger_hosts")
         site.soon(are_rejected, "and again after a flush")
-        site.step = "beside a rule that accepts redirected calls"
-        rule, apply = "OUTPUT -m conntrack --ctstate DNAT -j ACCEPT", f"outrigger iptables apply -c {CONFIG} --uid outrigger {options} 2>&1"
-        quiet, said = shop.run(apply), shop.run(f"iptables -I {rule}; {apply}; iptables -D {rule}")
-        site.check("state DNAT" in said and "state DNAT" not in quiet, "`apply` warns", (quiet, said))
         site.step = "without the list"
         site.web.run("outrigger policies unset shop egress --wait 20s")
         site.soon(lambda: "outrigger_hosts" not in shop.run("nft list tables"), "the table is removed")
@@ -159,6 +169,58 @@ def user_rules(options: str = "") -> None:
 
 def user_rules_with_iptables() -> None:
     user_rules("--no-nft")
+
+
+def missed_rules() -> None:
+    """In either order, a list of hosts opens nothing that the firewall closes for a user, and the firewall does not end the list."""
+    with Site("rules that a redirected call misses") as site:
+        shop, allowed = site.shop, f"{OUTSIDE}:443"
+        site.outside.serve(443)
+        shop.serve(8080)
+        site.join()
+        site.reaches(site.web, APP)
+
+        def is_blocked() -> bool:
+            return not shop.gets(allowed, "nobody", 1)
+
+        for name, (add, remove) in MISSED_RULES.items():
+            site.step = f"{name}, before the list"
+            shop.run(add)
+            with site.repeating(is_blocked, "the user does not get out"):
+                is_applied, said = set_hosts(site, 3)
+                site.check(not is_applied and "held back" in said, "the list is held back, and the command fails", said)
+                site.soon(lambda: "held back" in shop.status(), "the status says so", shop.status)
+                site.check(shop.gets(allowed, "daemon"), "another user gets out")
+
+            shop.run(f"{remove}; outrigger iptables apply -c {CONFIG} --uid outrigger")
+            site.soon(lambda: not shop.gets(UNMESHED), "without the rule, `apply` enforces the list", shop.status)
+            site.check(shop.gets(allowed, "nobody"), "and the user gets out")
+
+            site.step = f"{name}, after the list"
+            shop.run(add)
+            site.soon(lambda: "calls of user 65534" in shop.status(), "the status names the user", shop.status)
+            site.check(is_blocked(), "the user does not get out")
+            site.check(shop.gets(allowed, "daemon") and not shop.gets(UNMESHED, "daemon"), "the list holds for another user")
+
+            shop.run(remove)
+            site.soon(lambda: not is_blocked(), "without the rule, the user gets out", shop.status)
+            site.web.run("outrigger policies unset shop egress --wait 20s")
+            site.soon(site.is_direct, "without the list, calls are direct again")
+
+        site.step = "in a boot that loads the rule late"
+        add = MISSED_RULES["postrouting"][0]
+        shop.run(add)
+        check_unchecked_hosts(site)
+        shop.reboot()
+        site.reaches(site.web, APP)
+        shop.run(add)
+        site.check(is_blocked() and "held back" in shop.status(), "the list stays held back", shop.status())
+
+        site.step = "IPAddressDeny of systemd"
+        shop.run(f"nft delete table inet late; outrigger iptables apply -c {CONFIG} --uid outrigger")
+        site.soon(lambda: not shop.gets(UNMESHED), "the list is enforced", shop.status)
+        call = f"systemd-run --wait -p IPAddressDeny=any -p IPAddressAllow={{}} {CURL} --max-time 2 {allowed}"
+        site.check(shop.succeeds(call.format("any")) and not shop.succeeds(call.format("localhost")), "a confined unit stays in")
 
 
 def set_hosts(site: Site, seconds: int) -> tuple[bool, str]:
@@ -197,4 +259,4 @@ def hosts() -> None:
         site.misses(shop, UNMESHED)
 
 
-CASES = [permissive, tailscale, marks, outbound_rules, user_rules, user_rules_with_iptables, hosts]
+CASES = [permissive, tailscale, marks, outbound_rules, user_rules, user_rules_with_iptables, missed_rules, hosts]

@@ -190,7 +190,7 @@ def kill_sandbox(one: Json) -> None:
 
 
 def is_running(name: str, node: nodes.Node) -> bool:
-    """Whether the application of this pod runs. The API server does not know while a hook holds the pod."""
+    """Whether the application of this pod runs. After a reboot, the API server may still have the earlier state."""
     selector = f'labels."io.kubernetes.pod.name"=={name},labels."io.kubernetes.container.name"==app'
     found = node.run("ctr", "--namespace=k8s.io", "containers", "list", "--quiet", selector).split()
     assert found, name
@@ -251,27 +251,48 @@ def agent_is_down() -> None:
     kubectl(f"delete -n {SPACE} pod/moved pod/job --wait=false")
 
 
-def reboot_in_a_start() -> None:
-    """The node loses its power when the application's container is created and not started. The kubelet then skips the startup probe."""
-    locked_shop()
+def cut_power_in_a_start(node: nodes.Node) -> None:
+    """Starts the pod `cut`. Its node loses its power when the application's container is created and not started. The kubelet then
+    skips the startup probe."""
     script = f"wget -qO/tmp/called --header 'x-mark: {MARK}' http://api/ || rm /tmp/called; exec httpd -f -p 8080 -h /tmp"
     one = pod("cut", "web", image=images.BUSYBOX, command=["sh", "-c", script],
               readinessProbe={"httpGet": {"path": "/called", "port": 8080}, "periodSeconds": 1})
     one["spec"] |= {"terminationGracePeriodSeconds": 1, "nodeSelector": {"cut": "true"}}
-    with site.plaintext() as seen, nodes.added({"cut": "true"}) as (node,):
-        with open(node.disk / "log/containerd.log", encoding="utf-8") as log:
-            apply(SPACE, one)
-            text, end = "", time.monotonic() + 300
-            while not re.search("Name:app,Attempt:0,} returns container id", text) and time.monotonic() < end:
-                text = text[-200:] + log.read()
-            (node.cgroup / "cgroup.freeze").write_text("1", encoding="utf-8")
-        node.kill()
+
+    with open(node.disk / "log/containerd.log", encoding="utf-8") as log:
+        apply(SPACE, one)
+        text, end = "", time.monotonic() + 300
+        while not re.search("Name:app,Attempt:0,} returns container id", text) and time.monotonic() < end:
+            text = text[-200:] + log.read()
+        (node.cgroup / "cgroup.freeze").write_text("1", encoding="utf-8")
+    node.kill()
+
+
+def boot_without_rules(node: nodes.Node) -> None:
+    node.boot()
+    site.status_says(f"{SPACE}/cut", "waiting for capture: no agent", "after the reboot, the sidecar waits", 120)
+    uid = current("cut")["metadata"]["uid"]
+    events = functools.partial(kubectl, f"get events -n {SPACE} --field-selector=involvedObject.uid={uid}")
+    until(lambda: "failed to prepare subPath" in events(), "the kubelet tries to start the application")
+    check(not is_running("cut", node), "  and so does the application")
+
+
+def deletion_after_a_reboot() -> None:
+    locked_shop()
+    with nodes.added({"cut": "true"}) as (node,):
+        cut_power_in_a_start(node)
         with no_agent():
-            node.boot()
-            site.status_says(f"{SPACE}/cut", "waiting for capture: no agent", "after the reboot, the sidecar waits", 120)
-            # A kubelet that does not wait starts the application within two seconds.
-            time.sleep(10)
-            check(not is_running("cut", node), "  and so does the application")
+            boot_without_rules(node)
+            done = attempt("kubectl", "delete", "-n", SPACE, "pod/cut", "--timeout=120s")
+            check(done.returncode == 0, "  and the pod can be deleted meanwhile", done)
+
+
+def reboot_in_a_start() -> None:
+    locked_shop()
+    with site.plaintext() as seen, nodes.added({"cut": "true"}) as (node,):
+        cut_power_in_a_start(node)
+        with no_agent():
+            boot_without_rules(node)
         ready(SPACE, "cut")
         state = state_of(current("cut"), "app")
         check("waiting" in state["lastState"], "  which had been created and not started; with the agent, its first call is answered", state)
@@ -385,4 +406,5 @@ def there_and_back() -> None:
     site.shop.cache_clear()
 
 
-CASES = (restricted_namespace, same_rules, user_of_an_image, agent_is_down, reboot_in_a_start, hundred_pods, there_and_back)
+CASES = (restricted_namespace, same_rules, user_of_an_image, agent_is_down, deletion_after_a_reboot, reboot_in_a_start,
+         hundred_pods, there_and_back)

@@ -30,6 +30,9 @@ pub(super) fn detect(found: &mut Findings<'_>) {
             _ => &[],
         };
     }
+    if let Some(missed) = &process.missed_rule {
+        found.add(CaptureIncomplete, Fact::MissedRule(missed)).subject("rules for users");
+    }
     if let Some(port) = process.silent_application {
         found.add(CaptureBlocked, Fact::None).subject(&port.to_string());
     }

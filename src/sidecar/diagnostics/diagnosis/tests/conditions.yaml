@@ -114,6 +114,16 @@ a list of hosts where the firewall cannot see destinations:
   is: warning capture-incomplete | so hosts-unchecked
   says: [outbound rules, "listeners.capture: all"]
 
+a list of hosts that would defeat a rule for a user:
+  seen: { process: { missed_rule: { rule: meta skuid 7 drop, stopped_users: [7] } }, hosts: { is_captured: true, is_pending: true } }
+  is: warning capture-incomplete | so hosts-unchecked
+  says: [held back, meta skuid 7 drop, hook `output`]
+
+a rule for a user that has come after the list of hosts:
+  seen: { process: { missed_rule: { rule: meta skuid 7 drop, stopped_users: [7] } }, hosts: { is_captured: true } }
+  is: warning capture-incomplete
+  says: [calls of user 7, meta skuid 7 drop]
+
 a port that a test has reached:
   seen: { process: { capture_faults: [{ open: [8080] }] } }
   is: error capture-missing

@@ -234,6 +234,7 @@ fn specific(finding: &Finding<'_>, view: View) -> Option<String> {
         }
         Fact::Capture(gap) => return capture(gap),
         Fact::Tested(fault) => &fault.remedy(process.outbound_port.unwrap_or_default()),
+        Fact::MissedRule(_) => outrigger_net::capture::MissedRule::REMEDY,
         Fact::Exposed(address) => &outrigger_config::exposure_remedy(address.port()),
         Fact::Reconnected => ENDS_SOON,
         Fact::Expiry(thing) => return expiry::remedy(thing),

@@ -157,6 +157,13 @@ impl Repeats {
 }
 
 impl Tested {
+    /// The ports at which a server has answered an outsider past the sidecar, in any IP version.
+    pub(super) fn reached_ports(&self) -> BTreeSet<u16> {
+        let tests = self.report.iter().flat_map(|report| &report.inbound);
+        let answered = tests.filter(|test| matches!(test.fate, InboundFate::Open | InboundFate::Excluded));
+        answered.map(|test| test.to.port()).collect()
+    }
+
     /// The port of the application, if it listens, and the sidecar's connection for a member has got no answer.
     pub(super) fn silent_application(&self) -> Option<u16> {
         self.application.filter(|port| self.answers.get(port) == Some(&false))

@@ -146,6 +146,7 @@ impl<'a> Collector<'a> {
                 .filter(|_| self.history.capture_gap != Some(CaptureGap::AllRules))
                 .flat_map(Report::faults)
                 .collect(),
+            missed_rule: running.capture.missed_rule.clone(),
             silent_application: self.history.tested.silent_application(),
             tracked_connections: self.history.tracked_connections,
             container_stopped_at: running.capture.container_stopped_at,

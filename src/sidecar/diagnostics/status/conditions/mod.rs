@@ -54,7 +54,10 @@ use outrigger_membership::{self as membership};
 use outrigger_net::{
     self as net, Link, LinkMonitor, SockDiag, SourceProblem, SynGate, capture::report::OutboundFate,
 };
-use outrigger_process::state::{Process, ProcessState, Running};
+use outrigger_process::{
+    bypass::InboundCapture,
+    state::{Process, ProcessState, Running},
+};
 use outrigger_rt::{Phase, clock, run_blocking};
 use outrigger_snapshot::SnapshotCell;
 use outrigger_store::{Replicated as _, Store, backups::Backups};
@@ -201,6 +204,11 @@ impl Conditions {
             };
             let tested = self.capture.latest();
             let capture_gap = self.capture_gap(&tested).await;
+            let inbound_capture = self.inbound_capture(capture_gap, &tested);
+            self.parts.state.update(|running| {
+                running.inbound_capture = inbound_capture;
+                running.is_user_shared = capture_gap == Some(CaptureGap::SameUser);
+            });
             let spaces = disks.poll_measurement(&self.parts.state.running().bundle).await;
             run_blocking(|| {
                 let links = links.as_mut().map(|links| links.sample(clock::now()));
@@ -242,6 +250,23 @@ impl Conditions {
         }
     }
 
+    fn inbound_capture(&self, gap: Option<CaptureGap>, tested: &Tested) -> InboundCapture {
+        if gap == Some(CaptureGap::AllRules) {
+            return InboundCapture::Gone;
+        }
+        if tested.report.as_ref().is_some_and(|report| report.ipv6_escapes) {
+            return InboundCapture::WithoutIpv6;
+        }
+        let reached = tested.reached_ports();
+        if !reached.is_empty() {
+            return InboundCapture::Leaking(reached);
+        }
+        if self.parts.cell.load().inbound.neighbours.is_captured {
+            return InboundCapture::ByNeighbour;
+        }
+        InboundCapture::AsConfigured
+    }
+
     async fn capture_gap(&self, tested: &Tested) -> Option<CaptureGap> {
         let Running { bundle, capture, .. } = self.parts.state.running();
         let listeners = &bundle.listeners;
@@ -259,7 +284,7 @@ impl Conditions {
         if capture.lacks_members_since.is_some_and(|since| clock::now().since(since) > CAPTURE_DELAY) {
             return Some(CaptureGap::Members);
         }
-        if capture.holds_hosts_back {
+        if capture.holds_hosts_back && capture.missed_rule.is_none() {
             return Some(CaptureGap::Destinations);
         }
         if !listeners.preserve_source {

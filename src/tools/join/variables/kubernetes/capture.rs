@@ -9,6 +9,7 @@ use outrigger_console::{
     output::note,
 };
 use outrigger_iptables::node::Asker;
+use outrigger_net::capture::gate::Gate;
 
 impl Pod {
     /// Returns when a real connection has been redirected. Reports each reason for waiting.
@@ -35,7 +36,7 @@ impl Pod {
         };
         until_signal(None, waiting.during(asking))?.lines().for_each(note);
         note("a test call was redirected");
-        Ok(())
+        Gate::of_pod().note_rules().map_err(context("cannot note that the pod has its rules"))
     }
 }
 

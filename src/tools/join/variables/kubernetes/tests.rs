@@ -125,6 +125,7 @@ impl Cluster {
             has_watch: false,
             ssh_ports: [].into(),
             capture: false,
+            keep_port_open: false,
             pod: None,
         };
         let join = self.address.to_string();
