@@ -171,6 +171,7 @@ PARTS: dict[str, list[Entry]] = {
         Entry(Lane.CLUSTERS, "admin_json"),
         Entry(Lane.CLUSTERS, "older_rules"),
         Entry(Lane.CLUSTERS, "older_operators"),
+        Entry(Lane.CLUSTERS, "recorded_servers"),
         Entry(Lane.CLUSTERS, "rare_caller --last-release --pause 5", "rare_caller --last-release"),
         Entry(Lane.CLUSTERS, "egress --only neighbours"),
         Entry(Lane.CLUSTERS, "causes --only wrong-port --last-release web-1 cart-1 pay-2"),

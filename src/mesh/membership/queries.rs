@@ -49,6 +49,8 @@ pub struct Query {
     pub from: MemberId,
     /// Its service: proved by its certificate, or without mTLS by no more than the gossip key.
     pub service: Arc<str>,
+    /// The machine in its certificate, if that names one.
+    pub machine: Option<outrigger_identity::ca::MachineId>,
     /// At most [`MAX_QUERY`] bytes, or [`MAX_LARGE_QUERY`] for a large topic.
     pub body: Vec<u8>,
     reply: oneshot::Sender<Result<Vec<u8>, String>>,
@@ -111,7 +113,11 @@ impl Queries {
         let asking = async {
             let (own, service) = pool.identity().await?;
             if member == own {
-                return self.topics.deliver(topic, own, service, body).await.map_err(QueryError::Refused);
+                return self
+                    .topics
+                    .deliver(topic, own, service, None, body)
+                    .await
+                    .map_err(QueryError::Refused);
             }
             let member = pool.driver.view.borrow().member(member).cloned();
             let member =

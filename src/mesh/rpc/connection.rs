@@ -383,7 +383,7 @@ async fn establish(
             let connected = tls::connect_any_member(plain, tls, Alpn::Http2, limit).await;
             let (stream, facts) = connected.map_err(|error| RpcFailure::of_handshake(&error))?;
             if let Some(verified) = &identity.verified
-                && let Err(error) = verified.check_identity(to.node, &facts.id)
+                && let Err(error) = verified.check_callee(to.node, &facts.id, facts.machine)
             {
                 verified
                     .log_rejection("RPC call not sent: the peer has not proved its node identity", &error);

@@ -29,6 +29,7 @@ pub use self::{
     verified_nodes::{NodeIdentityError, VerifiedNodes},
     wire::{MAX_BODY_SIZE, MAX_CALL_DURATION},
 };
+use outrigger_identity::ca::MachineId;
 use outrigger_types::{Mono, SpiffeId};
 
 /// Minimum throughput of a slow link with other traffic, in bytes per second.
@@ -124,6 +125,8 @@ pub struct Call {
     pub from: u64,
     /// The caller's proved identity, in the trust domain of the mesh; `None` without mTLS.
     pub caller: Option<SpiffeId>,
+    /// The machine in the caller's certificate, if that names one.
+    pub machine: Option<MachineId>,
     /// An operator's signature, if the call has one. The handler must verify it with the operator's key.
     pub operator_signature: Option<OperatorSignature>,
     /// At most [`MAX_BODY_SIZE`] bytes.

@@ -32,7 +32,7 @@ use super::{
         MAX_REJECTION_TEXT, OPERATOR, ReadError, Traffic,
     },
 };
-use outrigger_identity::{Alpn, CertificateDer, MeshTls};
+use outrigger_identity::{Alpn, CertificateDer, MeshTls, ca::MachineId};
 use outrigger_net::{self as net, BindError, Stream, TcpAcceptor, tls};
 use outrigger_rt::{DrainWatch, Phase, clock};
 use outrigger_telemetry::truncate_str;
@@ -206,8 +206,12 @@ async fn authenticate(
         return Err("the client did not negotiate HTTP/2".to_owned());
     }
     let left = accepted.caller.not_after.duration_since(clock::wall()).unwrap_or_default();
-    let client =
-        ClientIdentity { id: accepted.caller.id, chain: accepted.chain, epoch: AtomicU64::new(epoch) };
+    let client = ClientIdentity {
+        id: accepted.caller.id,
+        machine: accepted.caller.machine,
+        chain: accepted.chain,
+        epoch: AtomicU64::new(epoch),
+    };
     Ok((accepted.stream, Some(client), MAX_CONNECTION_AGE.min(left)))
 }
 
@@ -332,6 +336,7 @@ struct RpcConnectionState {
 /// The client's proved identity.
 struct ClientIdentity {
     id: SpiffeId,
+    machine: Option<MachineId>,
     chain: Vec<CertificateDer<'static>>,
     /// [`MeshTls::epoch`] of the last verification.
     epoch: AtomicU64,
@@ -443,9 +448,10 @@ async fn handle_call(state: &RpcConnectionState, request: Request<RecvStream>) -
         // The budget is released after the response is ready; the body may be dropped earlier.
         let (body, _reservation) = read.map_err(|error| read_rejection(&error))?;
         let caller = state.client.as_ref().map(|client| client.id.clone());
+        let machine = state.client.as_ref().and_then(|client| client.machine);
         let read = |value| OperatorSignature::parse(value, port.node, method.as_str(), &body);
         let operator_signature = head.headers.get(OPERATOR).and_then(read);
-        port.handler.handle(Call { method, from, caller, operator_signature, body, deadline }).await
+        port.handler.handle(Call { method, from, caller, machine, operator_signature, body, deadline }).await
     };
     let response = timeout_at(clock::instant(deadline), handling).await.map_err(|_| timed_out())??;
     // A call that has waited for changes must not bring them to a client that was revoked meanwhile.

@@ -68,7 +68,8 @@ async fn a_caller_cannot_impersonate_a_node_of_another_service() {
     };
     let text = refused(echo(&web, &node.target(), Lane::Log).await.unwrap_err());
     assert!(text.contains("has not proved yet who it is"), "{text}");
-    known.extend([(3, Arc::from("web")), (4, Arc::from("db"))]);
+    known.record(3, "web".into(), None);
+    known.record(4, "db".into(), None);
     assert_eq!(echo(&web, &node.target(), Lane::Log).await.unwrap(), "hello");
     // The number of another node, with a certificate that is valid for the caller's own service.
     let error = echo(&caller(4, Some(&world.ours("web"))), &node.target(), Lane::Log).await.unwrap_err();
@@ -90,7 +91,9 @@ async fn a_call_between_unverified_nodes_fails_and_queues_the_peer_for_verificat
     );
     // First it does not know the other node, then the other node does not know it.
     for service in [None, Some("api")] {
-        known.extend(service.map(|service| (7, Arc::from(service))));
+        if let Some(service) = service {
+            known.record(7, service.into(), None);
+        }
         tokio::time::sleep(connection::BACKOFF).await;
         let error = echo(&ours, &node.target(), Lane::Log).await.unwrap_err();
         assert!(error.failure.is_unverified() && error.failure.is_unprocessed(), "{error}");
@@ -109,7 +112,9 @@ async fn a_server_cannot_impersonate_a_node_of_another_service() {
         Arc::clone(&known),
     );
     for (service, is_answered) in [(None, false), (Some("db"), false), (Some("web"), true)] {
-        known.extend(service.map(|service| (7, Arc::from(service))));
+        if let Some(service) = service {
+            known.record(7, service.into(), None);
+        }
         // A failed connection is not retried at once.
         tokio::time::sleep(connection::BACKOFF).await;
         let answer = echo(&ours, &node.target(), Lane::Log).await;

@@ -12,6 +12,7 @@ use std::{
 
 use tokio::sync::Notify;
 
+use outrigger_identity::ca::MachineId;
 use outrigger_rt::clock;
 use outrigger_types::{Mono, SpiffeId};
 
@@ -20,16 +21,23 @@ const MAX_NODES: usize = 16 * 1024;
 /// Minimum interval between log lines, since a rejected node retries at once.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Services that nodes have proved to belong to. A proof is valid until the node proves another service, so that a node
+/// The services and machines that nodes have proved. A proof is valid until the node proves another service, so that a node
 /// which the mesh considers lost can still call. Any member can prove its service under any ID, so an ID alone grants
 /// nothing.
 #[derive(Debug, Default)]
 pub struct VerifiedNodes {
-    services: RwLock<HashMap<u64, Arc<str>>>,
+    proofs: RwLock<HashMap<u64, Proof>>,
     last_logged: AtomicU64,
     /// Nodes with a failed call because one side has not yet verified the other.
     unverified: Mutex<BTreeSet<u64>>,
     notify: Notify,
+}
+
+/// What the certificate of a node has said.
+#[derive(Clone, Debug)]
+struct Proof {
+    service: Arc<str>,
+    machine: Option<MachineId>,
 }
 
 /// Text in the rejection of a node that has not proved its identity yet; the same in all versions, because peers look
@@ -62,13 +70,11 @@ pub enum NodeIdentityError {
 }
 
 impl VerifiedNodes {
-    /// Stores the services that nodes have proved to belong to.
-    pub fn extend(&self, nodes: impl IntoIterator<Item = (u64, Arc<str>)>) {
-        let mut services = self.services.write().unwrap_or_else(PoisonError::into_inner);
-        for (node, service) in nodes {
-            if services.len() < MAX_NODES || services.contains_key(&node) {
-                services.insert(node, service);
-            }
+    /// Stores what `node` has proved. `machine` is `None` if its certificate names none.
+    pub fn record(&self, node: u64, service: Arc<str>, machine: Option<MachineId>) {
+        let mut proofs = self.proofs.write().unwrap_or_else(PoisonError::into_inner);
+        if proofs.len() < MAX_NODES || proofs.contains_key(&node) {
+            proofs.insert(node, Proof { service, machine });
         }
     }
 
@@ -95,7 +101,12 @@ impl VerifiedNodes {
 
     /// The service that `node` has proved to belong to.
     pub fn service(&self, node: u64) -> Option<Arc<str>> {
-        self.services.read().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
+        self.proof(node).map(|proof| proof.service)
+    }
+
+    /// The machine that `node` has proved to be.
+    pub fn machine(&self, node: u64) -> Option<MachineId> {
+        self.proof(node)?.machine
     }
 
     /// Checks whether a connection with the identity `presented` may belong to `node`.
@@ -103,16 +114,34 @@ impl VerifiedNodes {
     /// # Errors
     /// The reason why not.
     pub fn check_identity(&self, node: u64, presented: &SpiffeId) -> Result<(), NodeIdentityError> {
-        let services = self.services.read().unwrap_or_else(PoisonError::into_inner);
-        match services.get(&node) {
+        match self.service(node) {
             None => Err(NodeIdentityError::Unknown(node)),
-            Some(proved) if presented.service() == Some(&**proved) => Ok(()),
-            Some(proved) => Err(NodeIdentityError::WrongService {
-                node,
-                proved: Arc::clone(proved),
-                presented: presented.clone(),
-            }),
+            Some(proved) if presented.service() == Some(&*proved) => Ok(()),
+            Some(proved) => {
+                Err(NodeIdentityError::WrongService { node, proved, presented: presented.clone() })
+            }
         }
+    }
+
+    /// Checks a node that is called. It must also be the machine that it has proved, because a call to a server may carry the
+    /// whole store.
+    pub(super) fn check_callee(
+        &self,
+        node: u64,
+        presented: &SpiffeId,
+        machine: Option<MachineId>,
+    ) -> Result<(), NodeIdentityError> {
+        self.check_identity(node, presented)?;
+
+        // The node may really be on another machine now, so this error leads to a new proof.
+        if self.machine(node).is_some_and(|proved| Some(proved) != machine) {
+            return Err(NodeIdentityError::Unknown(node));
+        }
+        Ok(())
+    }
+
+    fn proof(&self, node: u64) -> Option<Proof> {
+        self.proofs.read().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
     }
 
     /// Logs the rejection, at a limited rate.
@@ -140,12 +169,24 @@ mod tests {
         let id = |name: &str| format!("spiffe://mesh.local/service/{name}").parse::<SpiffeId>().unwrap();
         assert_eq!(known.check_identity(7, &id("web")), Err(NodeIdentityError::Unknown(7)));
         assert!(is_unverified_text(&NodeIdentityError::Unknown(7).to_string()));
-        known.extend([(7, Arc::from("web"))]);
+        known.record(7, "web".into(), None);
         assert_eq!(known.check_identity(7, &id("web")), Ok(()));
         let other = NodeIdentityError::WrongService { node: 7, proved: "web".into(), presented: id("api") };
         assert_eq!(known.check_identity(7, &id("api")), Err(other));
         // The node was moved to another service and has proved that.
-        known.extend([(7, Arc::from("api"))]);
+        known.record(7, "api".into(), None);
         assert_eq!(known.check_identity(7, &id("api")), Ok(()));
+    }
+
+    #[test]
+    fn another_machine_of_the_same_service_gets_no_call_for_a_node() {
+        let machine = |secret| Some(outrigger_identity::MachineKey::from_secret(secret).id());
+        let shop: SpiffeId = "spiffe://mesh.local/service/shop".parse().unwrap();
+        let known = VerifiedNodes::default();
+        known.record(7, "shop".into(), machine("server"));
+
+        assert_eq!(known.check_callee(7, &shop, machine("server")), Ok(()));
+        assert!(known.check_callee(7, &shop, machine("other")).is_err());
+        assert!(known.check_callee(7, &shop, None).is_err());
     }
 }

@@ -29,6 +29,7 @@ use tokio::{
     time::{timeout, timeout_at},
 };
 
+pub use self::servers::OtherServer;
 pub(super) use self::{
     admission::Admission,
     long_history::HistoryStore,
@@ -39,12 +40,12 @@ use super::{
     Change, Command, CommandResult, Key, Kv, Leasable, LeaseId, Level, OpId, OperationResult, Outcome, Page,
     Peers, Progress, Quorum, Readable, Replicated, Request, Revision, Role, Scan, StoreError, StoreStatus,
     Transaction, Transactional, Versioned, Warnings, Watch, Watchable, Writable,
+    client_rules::ClientRules,
     fence::Fence,
     freshness::Freshness,
     metrics::StoreMeters,
     millis,
     owners::{Owners, WriteClient},
-    pods::PodRules,
     protocol::{COMMAND, QUERY, Query, QueryResult, StoreReply},
     raft::Node,
     records::{self, Requester},
@@ -141,8 +142,8 @@ pub(super) struct StoreInner {
     pub(super) history: Option<Arc<HistoryStore>>,
     /// Where its events wait. `None` on a node without a replica or a disk.
     pub(super) events_dir: Option<std::path::PathBuf>,
-    /// How this server treats the pods of a Kubernetes cluster.
-    pub(super) pod_rules: OnceLock<Arc<PodRules>>,
+    /// What this server gives to nodes that are no servers.
+    pub(super) client_rules: OnceLock<Arc<ClientRules>>,
     pub(super) hints: ServerHints,
 }
 
@@ -179,7 +180,12 @@ impl EmbeddedStore {
     fn as_sender(&self) -> WriteClient<'_> {
         let owners = &self.inner.owners;
         let is_operator = self.is_internal || self.token.as_ref().is_some_and(Credential::may_change);
-        WriteClient { node: self.inner.own_id, caller: owners.identity.as_ref(), is_operator }
+        WriteClient {
+            node: self.inner.own_id,
+            caller: owners.identity.as_ref(),
+            is_operator,
+            is_server: self.inner.node.is_some(),
+        }
     }
 
     /// Returns who makes the requests of this handle.

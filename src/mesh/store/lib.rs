@@ -9,7 +9,9 @@ pub mod backups;
 pub mod bodies;
 mod bootstrap_file;
 mod bootstrap_runner;
+mod client_rules;
 mod commit_freshness;
+mod confined;
 #[cfg(test)]
 mod conformance;
 mod disk_problem;
@@ -60,8 +62,9 @@ pub use self::{
     protocol::{CommandOutcome, StoreMember},
 };
 pub use archive::{Archive, ArchiveError, Backup, has_log, restore};
+pub use client_rules::{ClientRules, EntryView, MemberEntries, PodEntries};
 pub use disk_problem::{DiskProblem, DiskUnavailable};
-pub use embedded::{EmbeddedStore, EmbeddedWatch};
+pub use embedded::{EmbeddedStore, EmbeddedWatch, OtherServer};
 pub use error::StoreError;
 pub use etcd::{EtcdStore, EtcdWatch};
 pub use handle::{Store, StoreWatch};
@@ -77,7 +80,6 @@ pub use params::{
     Backend, EtcdCertificate, EtcdLogin, EtcdParams, EtcdTls, Params, StoreKey, StoreKeys, StoreMode, Timing,
 };
 pub use peers::{Peer, PeerState, Peers};
-pub use pods::{EntryView, PodEntries, PodRules};
 pub use protocol::{POSITION, ReplicaPosition, WITH_LAST_TERM};
 pub use quorum::{
     Agreement, Consistency, Keyspace, KeyspaceLevel, Keyspaces, PeerKeyspaces, Quorum, QuorumStatus,
@@ -86,7 +88,7 @@ pub use quorum::{
 pub use raft::MAX_SNAPSHOT;
 pub use recover::{DiskOwner, NewEpoch, Position, RecordedMember, inspect, recover};
 pub use seeds::Seeds;
-pub use server_services::ServerServices;
+pub use server_services::{ServerMachines, ServerServices};
 pub use service::{ServiceParams, StartError, StoreService};
 pub use status::{QuotaUse, Replica, StoreStatus, VoterShortage, Warnings};
 pub use traits::{

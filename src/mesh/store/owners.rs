@@ -26,6 +26,7 @@ use outrigger_identity::{
 use outrigger_rpc::VerifiedNodes;
 use outrigger_store_core::{
     area::{self, Area, OWN_PREFIX, RECORDS_PREFIX},
+    grants::{KeyRights, grant_key},
     kv::LIMITS_KEY,
     quota::QUOTAS_KEY,
 };
@@ -175,6 +176,8 @@ pub(super) struct WriteClient<'a> {
     pub(super) caller: Option<&'a SpiffeId>,
     /// Whether it has the operator token.
     pub(super) is_operator: bool,
+    /// Whether its sidecar may keep a replica.
+    pub(super) is_server: bool,
 }
 
 /// Checks the permission for writes.
@@ -208,7 +211,8 @@ impl MemberCheck {
 
     /// Returns why the member may not have `command` applied to `kv`.
     pub fn refusal(&self, kv: &Kv, command: &Command, services: Services<'_>) -> Option<String> {
-        let writer = WriteClient { node: 1, caller: self.0.identity.as_ref(), is_operator: false };
+        let writer =
+            WriteClient { node: 1, caller: self.0.identity.as_ref(), is_operator: false, is_server: false };
         self.0.refusal(kv, command, writer, services)
     }
 }
@@ -248,8 +252,10 @@ impl Owners {
         }
         // The authority of a server writes its records and admits servers. Such a sidecar can become the leader anyway.
         let is_server = || {
-            node.has_replica(writer.node)
-                || writer.caller.and_then(SpiffeId::service).is_some_and(|service| is_recorded(service, node))
+            let service = writer.caller.and_then(SpiffeId::service);
+            writer.is_server
+                && (node.has_replica(writer.node)
+                    || service.is_some_and(|service| is_recorded(service, node)))
         };
         // Not even an operator may write events in the name of a server.
         if (writer.is_operator && !is_by_authority(command))
@@ -488,12 +494,14 @@ fn refuse_lease(kv: &Kv, command: &Command, requester: &Requester) -> Option<Str
     if client_of(command) != Some(APPLICATION_AUTHOR) {
         return None;
     }
-    let prefix = format!("{service}/");
-    let is_own =
-        |key: &Key| key.as_str().starts_with(&prefix) && Area::of(key.as_str()) == Area::Applications;
+    let mut rights = KeyRights::of_service(service);
+    if let Some(grant) = grant_key(service).and_then(|key| kv.get(&key)) {
+        rights.add_grant(&grant.value);
+    }
+    let is_own = |key: &Key| rights.covers(key.as_str()) && Area::of(key.as_str()) == Area::Applications;
     kv.with_lease(*lease)?.any(|(key, _)| !is_own(key)).then(|| {
         format!(
-            "the lease {} also has keys that do not begin with `{prefix}`: only root, the user of the sidecar, or a client with a \
+            "the lease {} also has keys that do not begin with `{service}/`: only root, the user of the sidecar, or a client with a \
              token may decide when it ends",
             lease.0
         )

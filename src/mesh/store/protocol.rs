@@ -143,6 +143,9 @@ pub(super) enum Query {
     },
 }
 
+/// The key that sidecars of all releases read to find the leader.
+pub(super) const LEADER_PROBE: &str = "-";
+
 impl Query {
     /// Returns its key or prefix.
     pub(super) fn name(&self) -> Option<&str> {

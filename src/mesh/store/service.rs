@@ -120,7 +120,7 @@ impl StoreService {
             .until_stopped();
         let caller = Caller::with_verified_nodes(&own, anyone, Arc::clone(&verified_nodes));
         let permissions =
-            ServerPermissions::new(&params, owners.identity.as_ref(), Arc::clone(&verified_nodes));
+            ServerPermissions::new(&params, id, owners.identity.as_ref(), Arc::clone(&verified_nodes));
         let (meters, fence) = (Arc::<StoreMeters>::default(), Fence::new(None, None));
         let is_server = params.mode == StoreMode::Server;
         let node = is_server.then(|| Node::new(id, Arc::clone(&meters)));
@@ -141,7 +141,7 @@ impl StoreService {
             admission: Admission::default(),
             history: is_server.then(|| Arc::new(HistoryStore::new(concerns.history_prefixes))),
             events_dir: params.data_dir.clone().filter(|_| is_server),
-            pod_rules: OnceLock::new(),
+            client_rules: OnceLock::new(),
             hints: ServerHints::default(),
         });
         let location = FileLocation {

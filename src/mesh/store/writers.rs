@@ -1,6 +1,6 @@
 //! Permissions of other nodes, by their verified identities: which clients may write, and which nodes may keep a replica.
-//! A leader can write everything, so these are only nodes of services that keep or kept one, and those in
-//! `store.servers`. server_services.rs has what all members know of them.
+//! A leader can write everything, so these are only the nodes that server_services.rs admits. Where that has no list, they are
+//! the nodes of services that keep or kept a replica, and of those in `store.servers`.
 
 use std::{
     collections::BTreeSet,
@@ -13,6 +13,7 @@ use std::{
 
 use super::{Key, Params, ServerServices, raft::Node};
 use outrigger_authority::ServerList;
+use outrigger_identity::ca::MachineId;
 use outrigger_rpc::{Call, VerifiedNodes};
 use outrigger_rt::clock;
 use outrigger_store_core::params::Writer;
@@ -67,8 +68,6 @@ impl Writers {
 #[derive(Clone, Debug)]
 pub(super) struct ServerPermissions {
     pub(super) services: ServerServices,
-    /// `store.servers`.
-    servers: Arc<[Writer]>,
     /// Without mTLS there are no identities, and all nodes are permitted.
     has_identities: bool,
     verified_nodes: Arc<VerifiedNodes>,
@@ -78,28 +77,37 @@ pub(super) struct ServerPermissions {
 impl ServerPermissions {
     pub(super) fn new(
         params: &Params,
+        own_id: u64,
         identity: Option<&SpiffeId>,
         verified_nodes: Arc<VerifiedNodes>,
     ) -> Self {
         Self {
             services: ServerServices::new(
                 params,
+                own_id,
                 identity.and_then(SpiffeId::service),
                 Arc::clone(&verified_nodes),
             ),
-            servers: params.servers[..].into(),
             has_identities: identity.is_some(),
             verified_nodes,
             logged: Arc::default(),
         }
     }
 
+    /// Returns whether the sender of `call` is a server. Its certificate decides, since it can claim the ID of another node.
+    pub(super) fn permits_caller(&self, call: &Call, node: &Node) -> bool {
+        match call.caller.as_ref().and_then(SpiffeId::service) {
+            Some(service) if self.services.is_restricted() => self.services.admits(service, call.machine),
+            Some(_) | None => self.permits(call.from, node),
+        }
+    }
+
     /// Returns whether `id` may keep a replica of the log of `node`.
     pub(super) fn permits(&self, id: u64, node: &Node) -> bool {
-        let service = self.verified_nodes.service(id);
         if self.services.is_restricted() {
-            return service.is_some_and(|service| self.services.admits(&service));
+            return self.services.admits_node(id);
         }
+        let service = self.verified_nodes.service(id);
         if !self.has_identities || node.has_replica(id) {
             return true;
         }
@@ -111,7 +119,7 @@ impl ServerPermissions {
     /// the authority, that is only known if the replica has proved another service to this process. Logs it once.
     pub(super) fn is_impostor(&self, id: u64, service: &str, node: &Node) -> bool {
         let is_foreign = if self.services.is_restricted() {
-            !self.services.admits(service)
+            !self.services.admits_service(service)
         } else {
             self.has_identities
                 && self.verified_nodes.service(id).is_some_and(|proved| *proved != *service)
@@ -129,6 +137,35 @@ impl ServerPermissions {
         is_impostor
     }
 
+    /// Like [`Self::is_impostor`], for the holder of a certificate, which also names its `machine`.
+    pub(super) fn is_impostor_on(
+        &self,
+        id: u64,
+        service: &str,
+        machine: Option<MachineId>,
+        node: &Node,
+    ) -> bool {
+        let Some(is_listed) = self.services.lists_machine(service, machine) else {
+            return self.is_impostor(id, service, node);
+        };
+
+        let is_impostor = !is_listed && node.has_replica(id);
+        if is_impostor && self.is_new_in_log(id) {
+            tracing::warn!(
+                id = %format_args!("{id:016x}"),
+                service,
+                "machine that is no server uses the ID of a server of the store, and is refused: empty its \
+                 `mesh.data_dir`; if it is that server, let it join with `outrigger invite --server`"
+            );
+        }
+        is_impostor
+    }
+
+    /// Returns the machine that the node `id` has proved, if it is a server.
+    pub(super) fn machine_of_server(&self, id: u64) -> Option<MachineId> {
+        if self.services.admits_node(id) { self.verified_nodes.machine(id) } else { None }
+    }
+
     /// Returns the keys that the leader has yet to write, so that a service stays permitted when its only server
     /// loses its disk or the store is restored. Not for those in `store.servers`, which ends their permission.
     pub(super) fn unrecorded_services(&self, node: &Node) -> Vec<Key> {
@@ -136,8 +173,8 @@ impl ServerPermissions {
         if !self.has_identities || services.len() < 2 {
             return Vec::new();
         }
-        let is_listed = |service: &str| self.servers.iter().any(|one| one.is_service(service));
-        let missing = services.iter().filter(|service| !is_listed(service) && !is_recorded(service, node));
+        let missing =
+            services.iter().filter(|service| !self.services.is_named(service) && !is_recorded(service, node));
         missing.filter_map(|service| service_key(service)).collect()
     }
 
@@ -156,8 +193,8 @@ impl ServerPermissions {
 
     /// Returns the services that the replicas have proved, without those of impostors.
     fn replica_services(&self, node: &Node) -> BTreeSet<Arc<str>> {
-        let proved = node.replicas().into_iter().filter_map(|id| self.verified_nodes.service(id));
-        proved.filter(|service| self.services.admits(service)).collect()
+        let admitted = node.replicas().into_iter().filter(|id| self.services.admits_node(*id));
+        admitted.filter_map(|id| self.verified_nodes.service(id)).collect()
     }
 
     fn has_or_had_server(&self, service: &str, node: &Node) -> bool {

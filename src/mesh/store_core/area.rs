@@ -30,8 +30,7 @@ impl Area {
     pub fn of(key: &str) -> Self {
         if key.starts_with(RECORDS_PREFIX) {
             Self::Records
-        } else if key.starts_with(OWN_PREFIX) || SHARED_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
-        {
+        } else if key.starts_with(OWN_PREFIX) || is_shared(key) {
             Self::Mesh
         } else {
             Self::Applications
@@ -39,9 +38,19 @@ impl Area {
     }
 }
 
+/// Returns whether `key` is that of a shared entry.
+pub fn is_shared(key: &str) -> bool {
+    SHARED_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+}
+
 /// Returns whether all keys with this prefix are in [`Area::Mesh`].
 pub fn is_mesh_prefix(prefix: &str) -> bool {
     Area::of(prefix) == Area::Mesh && !RECORDS_PREFIX.starts_with(prefix)
+}
+
+/// Returns whether all keys with this prefix are in [`Area::Applications`].
+pub fn is_application_prefix(prefix: &str) -> bool {
+    SHARED_PREFIXES.iter().chain([&OWN_PREFIX]).all(|other| overlap(other, prefix).is_none())
 }
 
 /// Returns the prefix of the keys that have both prefixes; `None` if there can be no such key.

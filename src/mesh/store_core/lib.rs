@@ -5,6 +5,7 @@ pub mod area;
 pub mod autopilot;
 pub mod bootstrap;
 pub mod command;
+pub mod grants;
 pub mod key;
 pub mod keyspaces;
 pub mod kv;

@@ -89,6 +89,13 @@ pub struct Change {
     pub after: Option<Versioned>,
 }
 
+impl Change {
+    /// Whether it only tells a watch the revision of changes that the watcher may not see.
+    pub fn is_placeholder(&self) -> bool {
+        self.before.is_none() && self.after.is_none()
+    }
+}
+
 /// Changes in order, and the revision up to which they are complete.
 pub type Changes = (Vec<Change>, Revision);
 

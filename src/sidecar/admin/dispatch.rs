@@ -272,6 +272,7 @@ async fn handle_store_request(
     if !local_users::is_trusted(context, client).await {
         own = Some(kv::OwnKeys::new(
             &handlers.service.read().ok_or_else(local_users::refusal)?,
+            store,
             granted_leases,
         ));
     }

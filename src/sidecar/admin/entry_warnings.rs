@@ -4,18 +4,22 @@ use super::{EntryCheck, EntryText, Handlers, Problem};
 use outrigger_api::sidecar::RejectionFindings;
 use outrigger_store_core::{
     command::{Operation, Transaction},
+    grants::{GRANTS_PREFIX, KeyRights},
     kv::{LIMITS_KEY, Limits},
     quota::{QUOTAS_KEY, RecordQuotas},
 };
 use outrigger_types::RecordKind;
 
-/// Rejects invalid limits and quotas as invalid input. The leader of the store checks them too, but can only deny the write.
+/// Rejects invalid limits, quotas and grants as invalid input. The leader of the store checks the first two too, but can only deny the write.
 pub(super) fn check_store_settings(transaction: &Transaction) -> Result<(), Problem> {
     for operation in transaction.then.iter().chain(&transaction.otherwise) {
         let Operation::Put { key, value, .. } = operation else { continue };
         let mistake = match key.as_str() {
             LIMITS_KEY => Limits::read(value).err().map(|reason| ("limits", reason)),
             QUOTAS_KEY => RecordQuotas::read(value).err().map(|reason| ("quotas", reason)),
+            key if key.starts_with(GRANTS_PREFIX) => {
+                KeyRights::parse(value).err().map(|error| ("grants", error.to_string()))
+            }
             _ => None,
         };
         if let Some((what, reason)) = mistake {

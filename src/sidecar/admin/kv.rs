@@ -56,8 +56,10 @@ pub async fn handle(
         let named: Vec<&str> =
             ["key", "prefix", "watch"].into_iter().filter_map(|name| query.peek(name)).collect();
         // Without any of them, all keys are listed.
-        own.check(named.first().unwrap_or(&""))?;
-        named.into_iter().try_for_each(|key| own.check(key))?;
+        own.check(named.first().unwrap_or(&"")).await?;
+        for key in named {
+            own.check(key).await?;
+        }
     }
     match *request.method() {
         Method::GET | Method::HEAD => match leaderless::of_query(store, &query) {
@@ -175,7 +177,7 @@ async fn write(
         }
     };
     if let Some(own) = own
-        && let Err(problem) = own.check_transaction(store, &transaction).await
+        && let Err(problem) = own.check_transaction(&transaction).await
     {
         return Ok(response::with_outcome(&description, Err(problem)));
     }

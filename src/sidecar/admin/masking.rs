@@ -11,7 +11,7 @@ use super::{
     endpoints::INTENTIONS,
     response::{AdminResponse, json},
 };
-use outrigger_config::{MASK, Record, mask_rule_headers, mask_secret_headers};
+use outrigger_config::{MASK, Record, mask_all_headers, mask_rule_headers, mask_secret_headers};
 use outrigger_rt::run_blocking;
 
 /// Whether the documents at `path` have access rules, or the texts of shared entries.
@@ -52,12 +52,17 @@ fn mask_texts(item: &mut Value) {
 /// is masked as a whole.
 fn mask_entry(key: &str, text: &str) -> String {
     let record = Record::from_any_key(key, Bytes::copy_from_slice(text.as_bytes()));
+    let is_private = record.as_ref().is_some_and(Record::is_private);
     let Some(written) = record.and_then(|record| record.to_json()).filter(Value::is_object) else {
         return Value::from(MASK).to_string();
     };
     let mut masked = written.clone();
     mask_secret_headers(&mut masked);
     mask_rule_headers(&mut masked);
+    // A server has the private entries of all services, and its other users are not meant to.
+    if is_private {
+        mask_all_headers(&mut masked);
+    }
     if masked == written { text.to_owned() } else { masked.to_string() }
 }
 
@@ -72,6 +77,7 @@ mod tests {
             ("routes/a", "match: { headers: [{ name: X-Api-Key, prefix: hunter2 }] }"),
             ("routes/a", "match: { query: [{ name: token, exact: hunter2 }] }"),
             ("routes/a", "headers: { request: { set: { authorization: hunter2"),
+            ("routes/a", "{ headers: { request: { set: { x-team: hunter2 } } }, only: { services: [a] } }"),
             ("intentions/a", "permissions: [{ headers: [{ name: x-team, exact: hunter2 }] }]"),
             ("intentions/a", "except: { permissions: [{ headers: [{ name: x-team, regex: hunter2 }] }] }"),
         ] {

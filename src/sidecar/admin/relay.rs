@@ -129,11 +129,7 @@ impl Servers {
         let view = self.calls.view();
         let is_server = |member: &&Arc<Member>| {
             let facts = member.facts.as_ref().filter(|_| member.state.is_live());
-            facts.is_some_and(|facts| {
-                facts.store.as_ref().is_some_and(|role| role.is_server)
-                    && facts.knows_release_0_6()
-                    && store.server_services().admits(&facts.service)
-            })
+            facts.is_some_and(|facts| facts.knows_release_0_6()) && store.is_server(member.id.0)
         };
         view.members.iter().filter(is_server).take(MAX_ASKED).cloned().collect()
     }

@@ -6,8 +6,9 @@ use tokio::{sync::watch, time::sleep};
 
 use super::startup::RunError;
 use outrigger_certificates::{ServerListFollower, identity::Identity};
-use outrigger_changes::{EntriesForPods, KUBERNETES_OWNERSHIP_RULES, OWNERSHIP_RULES};
+use outrigger_changes::{EntriesForMembers, EntriesForPods, KUBERNETES_OWNERSHIP_RULES, OWNERSHIP_RULES};
 use outrigger_config::Config;
+use outrigger_identity::ca::MachineId;
 use outrigger_membership::{
     Handle, Member, MemberId, MemberState, Membership, MembershipView, StoreRole, VotingSeeds,
 };
@@ -19,7 +20,7 @@ use outrigger_process::{
 use outrigger_rpc::VerifiedNodes;
 use outrigger_rt::{Phase, clock};
 use outrigger_store::{
-    Agreement, Backend, EmbeddedStore, EtcdService, Peer, PeerKeyspaces, PeerState, PodRules, Quorum,
+    Agreement, Backend, ClientRules, EmbeddedStore, EtcdService, Peer, PeerKeyspaces, PeerState, Quorum,
     QuorumStatus, Seeds, ServiceParams, Store, StoreMode, StoreService,
 };
 use outrigger_telemetry::metrics::{QuorumMetrics, QuorumStats, Registry};
@@ -137,10 +138,11 @@ pub(super) fn start(opened: OpenedStore, process: &mut Process) -> (Store, Optio
             }
             let store = service.store();
             if let Some(embedded) = store.embedded() {
-                embedded.set_pod_rules(PodRules {
-                    is_declared: state.running().bundle.kubernetes.is_some(),
+                embedded.set_client_rules(ClientRules {
+                    has_pods: state.running().bundle.kubernetes.is_some(),
                     servers: state.tenants.configured_servers().to_vec(),
-                    entries: Box::<EntriesForPods>::default(),
+                    for_pods: Box::<EntriesForPods>::default(),
+                    for_members: Box::<EntriesForMembers>::default(),
                 });
             }
             if let Some(quorum) = store.quorum().filter(|_| facts.role.is_server) {
@@ -228,27 +230,26 @@ impl PeerSync {
         let mut tenants = state.tenants.changes();
         let mut resolving = pin!(resolve_seeds(&self.voting, self.store_id.clone(), Duration::ZERO));
         let mut server_list = self.store.server_services().list();
+        let mut server_machines = self.store.server_services().machines();
         // Whether the store must look at the peers again, although they may be the same.
         let mut must_resend = false;
         loop {
             let view = Arc::clone(&self.view.borrow_and_update());
             let members: Vec<&Member> = self.authenticated(&view).collect();
-            self.verified.extend(members.iter().filter_map(|member| {
-                let facts = member.facts.as_ref()?;
-                Some((member.id.0, Arc::clone(&facts.service)))
-            }));
+            for member in &members {
+                self.record_proof(member);
+            }
             self.metrics.set_disagreeing(
                 self.agreement.compare(members.iter().filter_map(|member| announced_keyspaces(member))),
             );
-            let services = self.store.server_services();
-            let all = members.iter().filter_map(|member| member.facts.as_ref());
-            let servers = all.filter(|facts| {
-                facts.store.is_some_and(|role| role.is_server) && services.admits(&facts.service)
-            });
-            state.tenants.announce_servers(servers.map(|facts| Arc::clone(&facts.service)).collect());
-            let may_serve = |service: &str| services.admits(service) && state.tenants.may_be_server(service);
-            let peers: Vec<Peer> =
-                members.iter().filter_map(|member| peer(member, &self.seeds.borrow(), may_serve)).collect();
+            let servers = members.iter().filter_map(|member| self.service_of_server(member, &view));
+            state.tenants.announce_servers(servers.collect());
+            let as_peer = |member: &&Member| {
+                let service = self.service_of_server(member, &view);
+                let is_server = service.is_some_and(|service| state.tenants.may_be_server(&service));
+                peer(member, &self.seeds.borrow(), is_server)
+            };
+            let peers: Vec<Peer> = members.iter().filter_map(as_peer).collect();
             self.peers.send_if_modified(|last| {
                 let before = std::mem::replace(last, Arc::new(peers));
                 std::mem::take(&mut must_resend) || before != *last
@@ -258,6 +259,7 @@ impl PeerSync {
                 Ok(()) = tenants.changed() => {}
                 () = clock::next_tick(IMPOSTOR_CHECK_INTERVAL) => {}
                 Ok(()) = server_list.changed() => must_resend = true,
+                Ok(()) = server_machines.changed() => must_resend = true,
                 seeds = &mut resolving => {
                     // No await until the peers are sent, which must mark the same nodes as seeds.
                     must_resend = self.seeds.send_replace(seeds.clone()) != seeds;
@@ -268,11 +270,45 @@ impl PeerSync {
         }
     }
 
+    /// Tells the store what `member` has proved. The proof of a server stays if another machine of its service claims its ID, so
+    /// that calls for the server fail at that machine.
+    fn record_proof(&self, member: &Member) {
+        let Some(facts) = &member.facts else { return };
+        let (id, machine) = (member.id.0, self.machine_of(member));
+        let servers = self.store.server_services();
+
+        let displaces_server = servers.admits_node(id)
+            && self.verified.service(id).as_ref() == Some(&facts.service)
+            && !servers.admits(&facts.service, machine);
+        if !displaces_server {
+            self.verified.record(id, Arc::clone(&facts.service), machine);
+        }
+    }
+
+    /// The service of `member`, if it says that it is a server and its certificate allows that.
+    fn service_of_server(&self, member: &Member, view: &MembershipView) -> Option<Arc<str>> {
+        let facts = member.facts.as_ref().filter(|facts| facts.store.is_some_and(|role| role.is_server))?;
+        let is_admitted = view.own == Some(member.id)
+            || self.store.server_services().admits(&facts.service, self.machine_of(member));
+        is_admitted.then(|| Arc::clone(&facts.service))
+    }
+
+    /// The machine in the certificate with which `member` has proved its service.
+    fn machine_of(&self, member: &Member) -> Option<MachineId> {
+        let certificate = self.members.certificate_of(member.id)?;
+        let is_its_own = certificate.id.service() == Some(&*member.facts.as_ref()?.service);
+        if is_its_own { certificate.machine } else { None }
+    }
+
     /// Authenticated members, and this sidecar. One that has taken the ID of a server is left out, so that the server
     /// counts as gone.
     fn authenticated<'a>(&self, view: &'a MembershipView) -> impl Iterator<Item = &'a Member> {
         let is_impostor = |member: &Member| {
-            member.facts.as_ref().is_some_and(|facts| self.store.is_impostor(member.id.0, &facts.service))
+            let machine = self.machine_of(member);
+            member
+                .facts
+                .as_ref()
+                .is_some_and(|facts| self.store.is_impostor_on(member.id.0, &facts.service, machine))
         };
         let members = view.members.iter().map(AsRef::as_ref);
         members.filter(move |member: &&Member| {
@@ -306,14 +342,14 @@ fn announced_keyspaces(member: &Member) -> Option<PeerKeyspaces<'_>> {
     Some(PeerKeyspaces { id: member.id.0, name: &facts.node, digest })
 }
 
-fn peer(member: &Member, seeds: &Seeds, may_serve: impl Fn(&str) -> bool) -> Option<Peer> {
+fn peer(member: &Member, seeds: &Seeds, is_server: bool) -> Option<Peer> {
     let facts = member.facts.as_ref()?;
     let role = facts.store?;
     Some(Peer {
         id: member.id.0,
         name: Arc::clone(&facts.node),
         address: role.address,
-        is_server: role.is_server && may_serve(&facts.service),
+        is_server,
         is_seed: seeds.addresses.contains(&member.address),
         store: role.founded,
         state: match member.state {

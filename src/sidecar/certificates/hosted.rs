@@ -11,6 +11,7 @@ use super::{
     removal::is_running,
     replica::{BATCH, Replica, with_authority},
     signer::Signer,
+    store_servers,
     succession::Succession,
     tasks::Tasks,
     welcome::MeshParts,
@@ -21,14 +22,16 @@ use outrigger_authority::{
 use outrigger_config::KubernetesParams;
 use outrigger_identity::{
     HostedAuthority, MeshTls,
-    ca::{Admitted, Authority, Candidate, Leaf, MasterKey, NameClash, NodeName, ReplicaNote, TokenId},
+    ca::{
+        Admitted, Authority, Candidate, Leaf, MachineId, MasterKey, NameClash, NodeName, ReplicaNote, TokenId,
+    },
 };
 use outrigger_membership::Handle;
 use outrigger_process::state::{Process, ProcessState};
 use outrigger_rt::{Phase, clock};
 use outrigger_store::{EmbeddedStore, Store, events::Action};
 use outrigger_telemetry::metrics::CaCopyMetrics;
-use outrigger_trust::{Signed, Trust};
+use outrigger_trust::{Signed, Trust, core::record::StoreServers};
 use outrigger_types::{Mono, error_chain};
 
 /// An authority whose service listens. Candidates wait until [`Hosted::start`].
@@ -109,6 +112,7 @@ impl Hosted {
             tasks,
             signer: signer.clone(),
             members,
+            invited_servers: BTreeSet::new(),
             note: None,
             answered: 0,
             last_synced: clock::now(),
@@ -131,6 +135,8 @@ struct AuthorityTask {
     members: Option<Handle>,
     state: Arc<ProcessState>,
     metrics: Option<CaCopyMetrics>,
+    /// The machines that this process has admitted as servers.
+    invited_servers: BTreeSet<MachineId>,
     /// As last written.
     note: Option<ReplicaNote>,
     /// For [`ReplicaNote::answered`].
@@ -208,6 +214,9 @@ impl AuthorityTask {
         if !admitted.is_repeated {
             self.record_join(token, &admitted).await;
         }
+        if admitted.is_server {
+            self.invited_servers.extend(admitted.signed.leaf.machine());
+        }
         let parts = if admitted.is_server { self.parts().await? } else { None };
         let record = self.current_record().await;
         let welcome =
@@ -268,15 +277,27 @@ impl AuthorityTask {
     /// Signs what the store has brought, and returns the record. Call it after the gossip keys were read: a new member must
     /// know the bans for which they were made.
     async fn current_record(&self) -> Vec<Signed> {
-        self.list_services();
+        self.list_servers().await;
         self.signer.update().await;
         self.signer.trust().held().to_list()
     }
 
     /// Call it after a read of the store.
-    fn list_services(&self) {
+    async fn list_servers(&self) {
         let list = self.store().and_then(|store| store.server_services().list().borrow().clone());
         self.signer.list_services(list.map(|list| list.0));
+
+        let Some(store) = self.store() else { return };
+        let held = self.signer.trust().held();
+        let Some(mut machines) = store_servers::present_machines(store, &self.authority, held.record()).await
+        else {
+            return;
+        };
+        machines.extend(&self.invited_servers);
+
+        let config = self.state.running().bundle;
+        let account = config.kubernetes.as_ref().map(|_| config.directory.local.name.to_string());
+        self.signer.list_store_servers(StoreServers { machines, accounts: account.into_iter().collect() });
     }
 
     /// What a new server makes its replica from; `None` if this authority has no replicas.
@@ -352,7 +373,7 @@ impl AuthorityTask {
             older: self.older_servers(),
         });
         if result.is_ok() {
-            self.list_services();
+            self.list_servers().await;
         }
         if note != self.note {
             // Before a command goes on to the next step of a rotation: only the old root can endorse the new one.

@@ -25,6 +25,7 @@ mod revocation;
 mod server_list;
 mod settled;
 mod signer;
+mod store_servers;
 mod succession;
 mod tasks;
 mod welcome;

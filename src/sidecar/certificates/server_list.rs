@@ -1,4 +1,4 @@
-//! Tells the store which services may run servers. The record of trust says so, which a member cannot imitate.
+//! Tells the store which services and machines may run servers. The record of trust says so, which a member cannot imitate.
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -6,8 +6,8 @@ use outrigger_authority::ServerList;
 use outrigger_membership::MemberId;
 use outrigger_process::Members;
 use outrigger_rt::clock;
-use outrigger_store::ServerServices;
-use outrigger_trust::Trust;
+use outrigger_store::{ServerMachines, ServerServices};
+use outrigger_trust::{Trust, core::record::StoreServers};
 
 /// Follows the list for one sidecar.
 pub struct ServerListFollower {
@@ -30,6 +30,7 @@ impl ServerListFollower {
         }
         let trust = identity.trust.clone()?;
         services.set_list(recorded(&trust).or_else(|| identity.server_list.clone()));
+        services.set_machines(recorded_machines(&trust));
         Some(Self { services, trust, members, refused: BTreeMap::new() })
     }
 
@@ -44,6 +45,7 @@ impl ServerListFollower {
                     if let Some(list) = recorded(&self.trust) {
                         self.services.set_list(Some(list));
                     }
+                    self.services.set_machines(recorded_machines(&self.trust));
                 }
                 () = clock::next_tick(CHECK_INTERVAL) => self.log_refusals(),
             }
@@ -57,7 +59,7 @@ impl ServerListFollower {
         let others = view.members.iter().filter(|member| view.own != Some(member.id));
         for member in others.filter(|member| member.is_identified && member.state.is_live()) {
             let Some(facts) = &member.facts else { continue };
-            if facts.store.is_none_or(|role| !role.is_server) || self.services.admits(&facts.service) {
+            if facts.store.is_none_or(|role| !role.is_server) || self.services.admits_node(member.id.0) {
                 continue;
             }
             let was_found = self.refused.contains_key(&member.id);
@@ -65,7 +67,7 @@ impl ServerListFollower {
                 tracing::warn!(
                     node = %facts.node,
                     service = %facts.service,
-                    "member is not taken for a server of the store, because its service has no servers: set its \
+                    "member is not taken for a server of the store, because it has not joined as one: set its \
                      `store.mode` to `client`, or let it join with `outrigger invite --server`"
                 );
             }
@@ -87,6 +89,11 @@ pub(crate) fn stored_list(directory: &Path) -> Option<ServerList> {
 
 fn recorded(trust: &Trust) -> Option<ServerList> {
     trust.held().record().server_services().cloned().map(ServerList)
+}
+
+fn recorded_machines(trust: &Trust) -> Option<ServerMachines> {
+    let StoreServers { machines, accounts } = trust.held().record().permitted_store_servers()?;
+    Some(ServerMachines { machines, accounts })
 }
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

@@ -17,7 +17,7 @@ use outrigger_trust::{
     Signed, Trust,
     core::{
         operators::Refused,
-        record::{Record, Removal, RevokedCertificate, Server},
+        record::{Record, Removal, RevokedCertificate, Server, StoreServers},
         update::{self, Observed, Unable},
     },
 };
@@ -49,6 +49,8 @@ struct Shared {
     members: Option<Handle>,
     /// The services that may run servers, as of the last read of the store.
     services: Mutex<Option<BTreeSet<String>>>,
+    /// Who may keep a replica of the store; `None` until this server knows all who do.
+    store_servers: Mutex<Option<StoreServers>>,
     /// Locked during an update, on the blocking pool.
     memory: Mutex<Memory>,
 }
@@ -70,6 +72,7 @@ struct Inputs {
     version: Version,
     digest: u64,
     entry: Option<Server>,
+    store_servers: Option<StoreServers>,
     keys: Vec<Fingerprint>,
     hears_others: bool,
 }
@@ -81,6 +84,7 @@ impl Signer {
             trust,
             members,
             services: Mutex::default(),
+            store_servers: Mutex::default(),
             memory: Mutex::default(),
         }))
     }
@@ -108,6 +112,11 @@ impl Signer {
     /// Notes the services that may run servers.
     pub(crate) fn list_services(&self, services: Option<BTreeSet<String>>) {
         *self.0.services.lock().unwrap_or_else(PoisonError::into_inner) = services;
+    }
+
+    /// Notes who may keep a replica of the store.
+    pub(crate) fn list_store_servers(&self, servers: StoreServers) {
+        *self.0.store_servers.lock().unwrap_or_else(PoisonError::into_inner) = Some(servers);
     }
 
     /// Signs what is new. A failure is logged once, and the next call tries again.
@@ -202,10 +211,14 @@ impl Shared {
             Some(Addition::Operators(entries)) => next.removals.extend(entries),
             None => {}
         }
+        if let Some(servers) = &inputs.store_servers {
+            next.add_store_servers(servers);
+        }
         if next.servers.get(&machine) != held.record().servers.get(&machine) {
             memory.next_repetition = clock::now().after(REPETITION_PAUSE);
         }
-        if held.versions.list().len() != 1 || !held.record().contains(&next, now) {
+        let is_new = !held.record().contains(&next, now) || held.record().store_servers != next.store_servers;
+        if held.versions.list().len() != 1 || is_new {
             self.trust.learn(vec![Signed::new(next, &self.authority, &roots).map_err(failed)?], &roots);
         }
         // With another digest, the next call looks at the entry again.
@@ -267,6 +280,7 @@ impl Shared {
             version: self.authority.version()?,
             digest: self.trust.held().digest,
             entry,
+            store_servers: self.store_servers.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             keys: self.trust.gossip_keys().borrow().hashes(),
             hears_others: view.is_some_and(|view| view.count(MemberState::Alive) > 1),
         })

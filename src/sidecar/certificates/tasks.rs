@@ -127,7 +127,7 @@ impl Tasks {
         Ok(TaskIdentity { service: entry.service.to_string(), entry: entry.id(), tags: tags.collect() })
     }
 
-    /// The identity of a service that runs servers is enough to become one.
+    /// To a server of release 0.6, the identity of a service that runs servers is enough to become one.
     fn refuse_server(&self, TaskEntry { name, service, .. }: &TaskEntry) -> Result<(), TaskRefusal> {
         let services = self.store.embedded().map(outrigger_store::EmbeddedStore::server_services);
         let Some(services) = services.filter(|services| services.list().borrow().is_some()) else {
@@ -135,7 +135,7 @@ impl Tasks {
                 "it does not know yet which services run servers".to_owned(),
             ));
         };
-        if services.admits(service) {
+        if services.admits_service(service) {
             let error = format!(
                 "the entry `{name}` is for `{service}`, which runs servers, and a task cannot become one"
             );

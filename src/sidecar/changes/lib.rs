@@ -15,6 +15,7 @@ pub mod leader;
 mod ownership;
 mod pods;
 pub mod preview;
+mod readers;
 mod recent_counts;
 mod refusal;
 mod route_list;
@@ -33,6 +34,7 @@ pub use self::{
     },
     ownership::{KUBERNETES_OWNERSHIP_RULES, OWNERSHIP_RULES},
     pods::EntriesForPods,
+    readers::EntriesForMembers,
     refusal::summary as refusal_summary,
     shared::verdict::MAX_WAIT as MAX_VOTE_WAIT,
 };

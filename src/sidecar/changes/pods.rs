@@ -15,7 +15,7 @@ use crate::{
     core::rollout::{RequestStats, Rollout, RolloutChange},
     http::canary::ROLLOUTS,
 };
-use outrigger_config::{PodNeeds, Record, RecordKind};
+use outrigger_config::{PodNeeds, Record, RecordKind, Succession};
 use outrigger_process::state::ProcessState;
 use outrigger_store::{EntryView, Level, PodEntries, Readable as _, Scan, Store};
 use outrigger_store_core::{
@@ -37,7 +37,7 @@ pub struct EntriesForPods {
 }
 
 /// Each pod asks about the same values, on the thread of the heartbeats, so they are parsed once.
-type Parsed<T> = Mutex<HashMap<(Key, Revision), (u64, T)>>;
+pub(crate) type Parsed<T> = Mutex<HashMap<(Key, Revision), (u64, T)>>;
 
 /// The entries that the pods of one account get.
 pub(crate) struct PodView<'a> {
@@ -72,6 +72,20 @@ impl<'a> PodView<'a> {
         Record::from_key(key, Bytes::copy_from_slice(text.as_bytes()))
             .is_some_and(|record| self.includes(&record))
     }
+}
+
+/// Returns which entries a question to a member of `service` may have, among `records` and their changes.
+pub(crate) fn entries_of<'a>(
+    state: &ProcessState,
+    service: &'a str,
+    records: &'a [Record],
+) -> Box<dyn Fn(&Record) -> bool + 'a> {
+    if state.tenants.is_pod(service) {
+        let view = PodView::new(service, records);
+        return Box::new(move |record| view.includes(record));
+    }
+    let succession = Succession::of(records);
+    Box::new(move |record| record.is_readable_by(service, &succession))
 }
 
 impl PodEntries for EntriesForPods {
@@ -185,17 +199,18 @@ impl EntriesForPods {
     }
 }
 
-/// Returns the part of the `proposed` entries that a pod of `service` would have, and the `changed` keys that it would notice.
+/// Returns the part of the `proposed` entries that a member of `service` would have, and the `changed` keys that it would notice.
 pub(crate) fn part_of_ballot(
     state: &ProcessState,
     service: &str,
     proposed: &[Record],
     changed: &HashSet<String>,
 ) -> (Vec<(String, Bytes)>, HashSet<String>) {
-    let (needs, shared) = (PodView::new(service, proposed), state.running().shared);
-    let entries = proposed.iter().filter(|record| needs.includes(record));
+    let includes = entries_of(state, service, proposed);
+    let shared = state.running().shared;
+    let entries = proposed.iter().filter(|record| includes(record));
     let entries: Vec<_> = entries.map(|record| (record.key(), record.text.clone())).collect();
-    let present = shared.records.iter().filter(|one| needs.includes(&one.record)).map(|one| one.record.key());
+    let present = shared.records.iter().filter(|one| includes(&one.record)).map(|one| one.record.key());
     let keys = entries.iter().map(|(key, _)| key.clone()).chain(present);
     let changed = keys.filter(|key| changed.contains(key)).collect();
     (entries, changed)
@@ -207,15 +222,13 @@ pub(crate) fn part_of_changes(
     service: &str,
     changes: &BTreeMap<String, Option<String>>,
 ) -> BTreeMap<String, Option<String>> {
-    if !state.tenants.is_pod(service) {
-        return changes.clone();
-    }
     let present: Vec<Record> = state.running().shared.records.iter().map(|one| one.record.clone()).collect();
-    let view = PodView::new(service, &present);
-    let has: HashSet<String> =
-        present.iter().filter(|record| view.includes(record)).map(Record::key).collect();
+    let includes = entries_of(state, service, &present);
+    let has: HashSet<String> = present.iter().filter(|record| includes(record)).map(Record::key).collect();
     let part = |(key, text): (&String, &Option<String>)| {
-        let text = text.clone().filter(|text| view.includes_text(key, text));
+        let is_included =
+            |text: &String| Record::from_key(key, text.clone().into()).is_some_and(|new| includes(&new));
+        let text = text.clone().filter(is_included);
         (text.is_some() || has.contains(key)).then(|| (key.clone(), text))
     };
     changes.iter().filter_map(part).collect_map()
@@ -232,7 +245,12 @@ pub(crate) async fn until_tenants_are_known(store: &Store, state: &ProcessState)
     }
 }
 
-fn parse_once<T: Clone>(parsed: &Parsed<T>, key: &Key, entry: &Versioned, parse: impl FnOnce() -> T) -> T {
+pub(crate) fn parse_once<T: Clone>(
+    parsed: &Parsed<T>,
+    key: &Key,
+    entry: &Versioned,
+    parse: impl FnOnce() -> T,
+) -> T {
     let (mut parsed, at) =
         (parsed.lock().unwrap_or_else(PoisonError::into_inner), (key.clone(), entry.modified));
     // A store that was restored uses its revisions again.

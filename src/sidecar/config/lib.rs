@@ -62,7 +62,7 @@ pub use environment::{Environment, ProcessEnvironment};
 pub use form::is_name;
 pub use inherited::{BACKUP_RECIPIENTS, common_settings};
 pub use json_schema::json_schema;
-pub use mask::{MASK, is_secret_header, mask_rule_headers, mask_secret_headers};
+pub use mask::{MASK, is_secret_header, mask_all_headers, mask_rule_headers, mask_secret_headers};
 pub use overlay::{
     ALL_SERVICES, Approval, Base, CLUSTER_FACTOR, CONSUMER_ROUTES, CanaryTarget, CombinedConfig, Document,
     KnownServices, MAX_RECORD_BYTES, MAX_RECORDS, Place, PodNeeds, Record, RecordKind, RecordStatus,

@@ -74,6 +74,11 @@ pub fn mask_secret_headers(value: &mut Value) {
     headers(value, is_secret_header);
 }
 
+/// Masks all values of headers and query parameters, wherever `value` sets or matches them.
+pub fn mask_all_headers(value: &mut Value) {
+    headers(value, |_| true);
+}
+
 /// Masks all values of headers in the access rules within `value`. Whatever its name is, such a value may let a caller in.
 pub fn mask_rule_headers(value: &mut Value) {
     match value {

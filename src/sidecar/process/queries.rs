@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{state::ProcessState, tenants::NOT_FOR_PODS};
 use outrigger_api::mesh::Unanswered;
-use outrigger_identity::operators::Signatory;
+use outrigger_identity::{ca::MachineId, operators::Signatory};
 use outrigger_membership::{Handle, Member, MembershipView, Query, QueryError};
 use outrigger_rpc::{OperatorSignature, Refusal, sign_call};
 use outrigger_rt::clock;
@@ -33,6 +33,8 @@ const MAX_WAIT: Duration = Duration::from_secs(60);
 pub struct Asker {
     /// Its service.
     pub service: Arc<str>,
+    /// The machine in its certificate, if that names one.
+    pub machine: Option<MachineId>,
     /// Whether an operator of either role has signed the question, or a request that leads to questions about its topic.
     pub is_operator: bool,
     /// That request.
@@ -199,7 +201,7 @@ fn admit(query: &mut Query, topic: &str, mesh: &Handle, state: &ProcessState) ->
         return Err(NOT_FOR_PODS.to_owned());
     }
     let deadline = clock::now().after(wait_ms.map_or(ANSWER_TIMEOUT, Duration::from_millis).min(MAX_WAIT));
-    let asker = Asker { service: Arc::clone(&query.service), is_operator, request };
+    let asker = Asker { service: Arc::clone(&query.service), machine: query.machine, is_operator, request };
     Ok(Question { body, asker, member: query.from.0, deadline })
 }
 

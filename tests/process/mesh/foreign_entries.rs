@@ -49,8 +49,10 @@ impl Namesakes {
         let pay1 = Sidecar::start(config("pay1", &certificates[0], server)).await;
         let client = node("pay2", &[&gossip_address(&pay1).await], "127.0.0.1:0", None);
         let pay2 = Sidecar::start(config("pay2", &certificates[1], client)).await;
-        eventually("a store", async || (outrigger(&pay2, &["kv", "get", "a"]).0 == Some(5)).then_some(()))
-            .await;
+        eventually("a store", async || {
+            (outrigger(&pay2, &["kv", "get", "pay2/a"]).0 == Some(5)).then_some(())
+        })
+        .await;
         until_current(&pay1, 2).await;
         Self { pay1, pay2, token, folder, _kept: (app, certificates) }
     }

@@ -15,6 +15,7 @@ mod foreign_entries;
 mod identities;
 mod last_server;
 mod member_copies;
+mod member_keys;
 mod member_names;
 mod member_removal;
 mod mesh_rate_limits;

@@ -141,7 +141,7 @@ async fn without_kubernetes_a_dot_in_a_name_means_nothing() {
     let shop = cluster.machine("shop.eu", json!({})).await;
     assert_eq!(outrigger(&shop, &["intentions", "allow", "batch-*"]).0, Some(0));
     cluster.expect(&shop, &[("batch-1.4", 200)]).await;
-    assert_eq!(outrigger(&shop, &["kv", "put", "a", "1"]).0, Some(0));
+    assert_eq!(outrigger(&shop, &["kv", "put", "shop.eu/a", "1"]).0, Some(0));
     assert!(text(&shop, "/v1/mesh/status").await.contains(SERVERS));
 }
 
@@ -201,11 +201,11 @@ async fn a_pod_writes_only_its_idempotency_records_until_the_operator_names_its_
     let mut cluster = Cluster::start().await;
     let pod = cluster.pod("web", "a", json!({ "service": { "idempotency": {} } })).await;
     let vm = cluster.machine("billing", json!({})).await;
-    assert_eq!(outrigger(&vm, &["kv", "put", "theirs", "1"]).0, Some(0));
+    assert_eq!(outrigger(&vm, &["kv", "put", "billing/theirs", "1"]).0, Some(0));
     let of_applications: [&[&str]; 5] = [
         &["kv", "put", "a", "1"],
-        &["kv", "get", "theirs"],
-        &["kv", "rm", "theirs"],
+        &["kv", "get", "billing/theirs"],
+        &["kv", "rm", "billing/theirs"],
         &["kv", "lease", "grant", "1m"],
         &["kv", "put", "fast/a", "1"],
     ];

@@ -1,4 +1,4 @@
-//! The tables of docs/reference/security-model.md: sends each request as each party to a mesh from `init` and `join`, and compares the result
+//! The tables of docs/reference/security-model.md: sends each request as each party to a mesh from bare `init`, `invite` and `join`, and compares the result
 //! with the page. A route, call, request or kind of key that the page lacks fails the test.
 
 mod admin;
@@ -35,7 +35,12 @@ struct Row {
 
 impl Row {
     fn cell(&self, party: Party) -> &'static str {
-        self.cells[if party == Party::OperatorInPod { Party::Operator } else { party } as usize]
+        let column = match party {
+            Party::OperatorInPod => Party::Operator,
+            Party::BesideServer => Party::Member,
+            other => other,
+        };
+        self.cells[column as usize]
     }
 }
 
@@ -115,8 +120,8 @@ async fn cell(mesh: &Mesh, party: Party, Row { table, request, .. }: &Row) -> &'
     }
 }
 
-/// One party for each way to be recognised: by a signature, by a certificate, and as a user of the machine.
-const CENTRAL: [Party; 3] = [Party::Reader, Party::Member, Party::LocalUser];
+/// One party for each way to be recognised: by a signature, by the service or the machine in a certificate, and as a user of the machine.
+const CENTRAL: [Party; 4] = [Party::Reader, Party::Member, Party::BesideServer, Party::LocalUser];
 
 #[tokio::test]
 async fn a_reader_a_member_and_a_local_user_can_do_what_the_page_says_and_no_more() {
@@ -137,7 +142,11 @@ async fn assert_page_holds(is_tried: fn(Party) -> bool) {
         let has_commands = matches!(table, Table::Admin | Table::ReadKeys | Table::WriteKeys)
             && ![(Table::Admin, "GET /v1/raft/snapshot"), (Table::ReadKeys, "KEYSPACE/")]
                 .contains(&(*table, request));
-        let parties = Party::ALL.into_iter().chain(has_commands.then_some(Party::OperatorInPod));
+        let asks_store = matches!(table, Table::ReadKeys | Table::WriteKeys | Table::Calls);
+        let parties = Party::ALL
+            .into_iter()
+            .chain(has_commands.then_some(Party::OperatorInPod))
+            .chain(asks_store.then_some(Party::BesideServer));
         for party in parties.filter(|party| is_tried(*party) && mesh.can_play(*party)) {
             let (found, expected) = (cell(&mesh, party, row).await, row.cell(party));
             if found != expected {

@@ -19,6 +19,9 @@ async fn found(service: &str) -> Machine {
     );
     founder.launch().await;
     put(&founder, "red").await;
+    for service in ["api", "web"] {
+        founder.succeed(&["kv", "put", &format!("outrigger/grants/{service}"), "colour"]).await;
+    }
     founder
 }
 
@@ -165,6 +168,29 @@ async fn a_member_that_calls_itself_a_server_is_told_to_be_a_client() {
     };
     eventually("it says why", advice).await;
     assert_eq!(web.condition("store-log-lost").await, None);
+}
+
+#[tokio::test]
+async fn another_machine_of_the_service_of_a_server_gets_no_replica() {
+    let founder = found("shop").await;
+    let mut plain = invite(&founder, "shop-2", "shop").await;
+    call_itself_a_server(&plain);
+    plain.launch().await;
+    let mut invited = founder.let_join(&["shop", "--server"], "shop-3", &[]).await;
+    invited.launch().await;
+
+    until_role(&founder, "shop-3", "standby alive").await;
+    wait_until("the leader has met the machine", || founder.log().contains(REFUSED_CLAIM)).await;
+    assert_eq!(role_of(&founder, "shop-2").await.unwrap(), "client alive");
+    assert_ne!(founder.run(&["raft", "add", "shop-2"]).await.code, 0);
+    assert_ne!(plain.run(&["kv", "get", "colour", "--consistency", "eventual"]).await.code, 0);
+    let advice =
+        async || plain.condition("store-not-started").await.filter(|text| text.contains("invite --server"));
+    eventually("it says why", advice).await;
+
+    // It never had the key of the authority, so its removal needs no `--yes`, and no new root.
+    let removed = founder.succeed(&["members", "remove", "shop-2"]).await;
+    assert!(!removed.contains("ca rotate"), "{removed}");
 }
 
 #[tokio::test]

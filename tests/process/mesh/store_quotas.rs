@@ -133,7 +133,7 @@ impl Shop {
         );
         let pay = mtls_config("pay", &certificates[1], "permissive", with(client, admin));
         let (cart, pay) = (Sidecar::start(cart).await, Sidecar::start(pay).await);
-        eventually("a store", async || (outrigger(&pay, &["kv", "get", "a"]).0 == Some(5)).then_some(()))
+        eventually("a store", async || (outrigger(&pay, &["kv", "get", "pay/a"]).0 == Some(5)).then_some(()))
             .await;
         Self { cart, pay, payments, token, _files: (directory, certificates) }
     }

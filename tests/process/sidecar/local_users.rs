@@ -74,7 +74,7 @@ async fn another_user_has_only_the_keys_of_the_service() {
     let roots = lease(shop.admin("POST", "/v1/kv/leases", r#"{"ttl": "10m"}"#).await.text());
     for (key, lease) in [("shop/root", &roots), ("pay/a", &roots), ("pay/b", &own)] {
         let body = format!(r#"{{"key": "{key}", "value": "1", "lease": {lease}}}"#);
-        assert_eq!(shop.admin("PUT", "/v1/kv", &body).await.status, 200);
+        assert_eq!(server.admin("PUT", "/v1/kv", &body).await.status, 200);
     }
     for (method, lease, status) in
         [("DELETE", &roots, 403), ("PUT", &roots, 403), ("DELETE", &own, 403), ("PUT", &own, 200)]
@@ -82,7 +82,7 @@ async fn another_user_has_only_the_keys_of_the_service() {
         let response = shop.admin_as_nobody(method, &format!("/v1/kv/leases/{lease}"), "").await;
         assert_eq!(response.status, status, "{method} {lease}: {}", response.text());
     }
-    assert_eq!(shop.admin("DELETE", "/v1/kv?key=pay/b", "").await.status, 200);
+    assert_eq!(server.admin("DELETE", "/v1/kv?key=pay/b", "").await.status, 200);
     let token = format!("authorization: Bearer {}\r\n", server.read("operator.token").trim());
     for (fields, status) in [("authorization: Bearer wrong\r\n", 403), (&*token, 200)] {
         assert_eq!(

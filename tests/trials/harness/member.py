@@ -96,7 +96,7 @@ class Member(Sidecar):
 
     def has_store(self) -> bool:
         """Whether a linearizable read succeeds, which shows that the state is complete."""
-        status, text = self.host.ask(self.admin, "/v1/kv?key=nothing&level=strong", timeout=self.answer_seconds)
+        status, text = self.host.ask(self.admin, "/v1/kv?key=routes/nothing&level=strong", timeout=self.answer_seconds)
         return status == 404 and "there is no key" in text
 
 

@@ -36,7 +36,7 @@ def fill(operator: Operator) -> None:
 
     def is_full() -> bool:
         nonlocal size, count
-        host = operator.chance.choice(operator.shop.sidecars).host
+        host = operator.chance.choice([sidecar for sidecar in operator.shop.sidecars if sidecar.is_server]).host
         while size > 0:
             body = json.dumps({"key": f"{BALLAST}{count}", "value": "x" * size})
             status, _ = host.ask(ADMIN, "/v1/kv", "PUT", CHANGE, body, ShopSidecar.answer_seconds)

@@ -102,7 +102,7 @@ def demo(program: Path) -> Iterator[Session]:
             for node in (LEADER, "edge"):
                 wait_for(lambda: f"transferred to {LEADER}" in session.ask(node, "/v1/state/log")[1],
                          f"the history at {node} has the transfer", READY_SECONDS)
-            wait_for(lambda: session.peek("edge", "/v1/kv?prefix=trial/"), "the client reads the store", READY_SECONDS)
+            wait_for(lambda: session.peek("edge", "/v1/kv?prefix=routes/"), "the client reads the store", READY_SECONDS)
             yield session
         finally:
             end(child, seconds=READY_SECONDS)

@@ -200,7 +200,15 @@ impl Driver {
         if certificates.len() > MAX_MEMBERS {
             certificates.retain(|id, _| self.machine.state(*id).is_some());
         }
-        certificates.insert(member, certificate);
+
+        // Another service can copy the ID of a member, but must not hide which machine that member is.
+        let facts = self.machine.roster.believed_facts(member);
+        let is_of_member = |certificate: &CertificateInfo| {
+            facts.as_ref().is_some_and(|facts| certificate.id.service() == Some(&*facts.service))
+        };
+        if is_of_member(&certificate) || !certificates.get(&member).is_some_and(|known| is_of_member(known)) {
+            certificates.insert(member, certificate);
+        }
     }
 
     /// Records the metrics of a handled connection.

@@ -100,7 +100,8 @@ async fn serve(
         else {
             return Err(CallError::Protocol);
         };
-        let answer = topics.deliver(&topic, caller.id, Arc::clone(&caller.service), body.into());
+        let machine = session.certificate.as_ref().and_then(|certificate| certificate.machine);
+        let answer = topics.deliver(&topic, caller.id, Arc::clone(&caller.service), machine, body.into());
         let answer = tokio::select! {
             answer = timeout(ANSWER_TIMEOUT, answer) => answer,
             () = session.interrupted() => return Ok(()),

@@ -9,6 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{MAX_ANSWER, Query, UNKNOWN_TOPIC};
 use crate::MemberId;
+use outrigger_identity::ca::MachineId;
 
 /// The subscriber of each topic.
 #[derive(Clone, Debug, Default)]
@@ -30,6 +31,7 @@ impl Topics {
         topic: &str,
         from: MemberId,
         service: Arc<str>,
+        machine: Option<MachineId>,
         body: Vec<u8>,
     ) -> Result<Vec<u8>, String> {
         let subscriber = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(topic).cloned();
@@ -39,7 +41,7 @@ impl Topics {
         }
         let (reply, answer) = oneshot::channel();
         // A failure drops `reply`.
-        let _ = subscriber.send(Query { from, service, body, reply }).await;
+        let _ = subscriber.send(Query { from, service, machine, body, reply }).await;
         let answer = answer.await.map_err(|_| "it dropped the query")?;
         let max_answer = max_size.max(MAX_ANSWER);
         if answer.as_ref().map_or_else(String::len, Vec::len) > max_answer {

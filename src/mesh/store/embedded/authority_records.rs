@@ -4,7 +4,7 @@
 use super::EmbeddedStore;
 use crate::{
     AUTHORITY_AUTHOR, Key, Level, Operation, Request,
-    pods::Pod,
+    confined::Confined,
     protocol::{Query, QueryResult, StoreReply},
     raft::Node,
     records::{OPERATOR_TOKEN_HINT, Requester},
@@ -26,13 +26,13 @@ impl EmbeddedStore {
         mut query: Query,
         level: Level,
         reader: &Requester,
-        pod: Option<&Pod>,
+        confined: Option<&Confined>,
     ) -> StoreReply<QueryResult> {
         if let Some(why) = refuse_query(&query) {
             return StoreReply::Denied(why);
         }
         loop {
-            let mut reply = self.execute_query(node, &query, level, reader, pod).await;
+            let mut reply = self.execute_query(node, &query, level, reader, confined).await;
             let StoreReply::Done(found) = &mut reply else { return reply };
             let had_changes = matches!(found, QueryResult::Changes(changes, _) if !changes.is_empty());
             redact(found);

@@ -71,7 +71,10 @@ impl Historical for EmbeddedStore {
     async fn changes(&self, prefix: &str, after: Revision) -> Result<(Vec<Change>, Revision), StoreError> {
         let query = Query::Changes { prefix: prefix.to_owned(), after, wait_ms: 0 };
         match self.query_history(query, Level::AtLeast(after)).await? {
-            QueryResult::Changes(changes, to) => Ok((changes, to)),
+            QueryResult::Changes(mut changes, to) => {
+                changes.retain(|change| !change.is_placeholder());
+                Ok((changes, to))
+            }
             QueryResult::Got(_) | QueryResult::Page(_) | QueryResult::Revision(_) => {
                 Err(StoreError::unexpected())
             }

@@ -9,9 +9,11 @@ use super::{
     signed_calls::{Rights, SignedCall},
 };
 use crate::{
-    Change, Command, Compacted, Key, Kv, Level, Outcome, Page, Request, Revision, Role, Scan,
+    Change, Command, Compacted, Key, Kv, Level, Outcome, Page, Request, Revision, Role, Scan, Versioned,
+    client_rules::ClientRules,
+    confined::Confined,
     owners::{SIDECAR_AUTHOR, WriteClient},
-    pods::{self, Pod, PodRules},
+    pods::{self, Pod},
     protocol::{self, Query, QueryResult, StoreReply},
     raft::{LeadershipCheck, Node},
     records::{self, RecordAccess, Requester},
@@ -21,15 +23,29 @@ use outrigger_rt::clock;
 use outrigger_store_core::area::{CANARIES_PREFIX, FORMER_CANARIES};
 
 impl EmbeddedStore {
-    /// Sets how this server treats pods. Only the first call has an effect; without one, there are no pods.
-    pub fn set_pod_rules(&self, rules: PodRules) {
+    /// Sets what this server gives to its clients. Only the first call has an effect; without one, they get all keys.
+    pub fn set_client_rules(&self, rules: ClientRules) {
         // Set once, when the process starts.
-        let _ = self.inner.pod_rules.set(Arc::new(rules));
+        let _ = self.inner.client_rules.set(Arc::new(rules));
     }
 
     /// Returns the sender of `call` if it is a pod, according to `node`, the replica of this store.
     pub(crate) fn pod(&self, call: &Call, node: &Node) -> Option<Pod> {
-        Pod::of(call, node, self.inner.pod_rules.get()?)
+        Pod::of(call, node, self.inner.client_rules.get()?)
+    }
+
+    /// Returns the sender of `call` if it has only the rights of its service, unless an operator has signed the call.
+    pub(crate) fn confined(&self, call: &Call, node: &Node) -> Option<Confined> {
+        let rules = self.inner.client_rules.get()?;
+        let service = call.caller.as_ref()?.service().unwrap_or_default();
+        let pod = self.pod(call, node);
+
+        // Without an operator, nobody could grant a key, and every member may change all routes.
+        let has_operator = self.inner.owners.operators.initial().is_some();
+        if pod.is_none() && (!has_operator || self.inner.permissions.permits_caller(call, node)) {
+            return None;
+        }
+        Some(node.state().read(|kv| Confined::new(kv, service, pod, Arc::clone(rules))))
     }
 
     /// Handles a command of another node to `node`, the replica of this store.
@@ -42,15 +58,17 @@ impl EmbeddedStore {
         let command: Command = protocol::parse_request(call)?;
         let command = Command { author: signed.checked_author(command.author), ..command };
         let is_operator = signed.is_operator();
-        if let Some(why) =
-            self.pod(call, node).filter(|_| !is_operator).and_then(|pod| pod.refuse_command(&command))
+        let confined = if is_operator { None } else { self.confined(call, node) };
+        if let Some(client) = &confined
+            && let Some(why) = node.state().read(|kv| client.refuse_command(kv, &command))
         {
             return Ok(protocol::write(&StoreReply::<Outcome>::Denied(why)));
         }
-        let writer = WriteClient { node: call.from, caller: call.caller.as_ref(), is_operator };
+        let is_server = self.inner.permissions.permits_caller(call, node);
+        let writer = WriteClient { node: call.from, caller: call.caller.as_ref(), is_operator, is_server };
         if let Some(why) = authority_records::refuse_request(&command.request)
             && !is_operator
-            && !self.inner.permissions.permits(call.from, node)
+            && !is_server
         {
             return Ok(protocol::write(&StoreReply::<Outcome>::Denied(why)));
         }
@@ -60,13 +78,19 @@ impl EmbeddedStore {
         {
             return Ok(protocol::write(&StoreReply::<Outcome>::Denied(why)));
         }
-        Ok(protocol::write(&match command.check() {
+
+        let request = command.request.clone();
+        let mut reply = match command.check() {
             Ok(()) if matches!(command.request, Request::Admitted(_)) => {
                 StoreReply::Denied("only the leader admits a write".to_owned())
             }
             Ok(()) => self.propose(node, command, writer).await,
             Err(error) => StoreReply::Refused(error.to_string()),
-        }))
+        };
+        if let (Some(client), StoreReply::Done(outcome)) = (&confined, &mut reply) {
+            node.state().read(|kv| client.limit_outcome(kv, &request, outcome));
+        }
+        Ok(protocol::write(&reply))
     }
 
     /// Handles a query of another node to `node`, the replica of this store.
@@ -83,18 +107,19 @@ impl EmbeddedStore {
         }
         let rights = self.rights_to_read(signed, call, &query);
         let is_operator = rights == Rights::Operator;
-        let sender = WriteClient { node: call.from, caller: call.caller.as_ref(), is_operator };
+        let is_server = self.inner.permissions.permits_caller(call, node);
+        let sender = WriteClient { node: call.from, caller: call.caller.as_ref(), is_operator, is_server };
         let reader = self.inner.owners.requester(sender, SIDECAR_AUTHOR);
-        let pod = self.pod(call, node).filter(|_| rights == Rights::Own);
-        if let Some(why) = pod.as_ref().and_then(|pod| pod.refuse_query(&query)) {
+        let confined = if rights == Rights::Own { self.confined(call, node) } else { None };
+        if let Some(why) = confined.as_ref().and_then(|client| client.refuse_query(&query)) {
             return Ok(protocol::write(&StoreReply::<QueryResult>::Denied(why)));
         }
-        if !is_operator && !self.inner.permissions.permits(call.from, node) {
+        if !is_operator && !is_server {
             return Ok(protocol::write(
-                &self.execute_query_without_authority(node, query, level, &reader, pod.as_ref()).await,
+                &self.execute_query_without_authority(node, query, level, &reader, confined.as_ref()).await,
             ));
         }
-        Ok(protocol::write(&self.execute_query(node, &query, level, &reader, pod.as_ref()).await))
+        Ok(protocol::write(&self.execute_query(node, &query, level, &reader, confined.as_ref()).await))
     }
 
     pub(super) async fn execute_query(
@@ -103,7 +128,7 @@ impl EmbeddedStore {
         query: &Query,
         level: Level,
         reader: &Requester,
-        pod: Option<&Pod>,
+        confined: Option<&Confined>,
     ) -> StoreReply<QueryResult> {
         if let Err(reply) = wait_for_level(node, level).await {
             return reply;
@@ -117,31 +142,32 @@ impl EmbeddedStore {
         let found = match query {
             Query::Get(key) => Ok(QueryResult::Got(node.state().read(|kv| {
                 let entry = kv.get(key)?;
-                pod.map_or_else(|| Some(entry.clone()), |pod| pod.view(kv)(key, entry))
+                confined.map_or_else(|| Some(entry.clone()), |client| client.view(kv)(key, entry))
             }))),
             Query::Scan { prefix, after, limit } => {
                 let scan = scan(prefix, after.as_ref(), *limit);
                 Ok(QueryResult::Page(node.state().read(|kv| {
                     let access = RecordAccess::new(kv, successor, reader);
-                    match pod {
-                        None => kv.scan_where(&scan, |key, entry| access.may_see(key, entry)),
-                        Some(pod) => scan_for_pod(kv, &scan, &access, pod),
-                    }
+                    visible_page(kv, &access, confined, |is_visible| kv.scan_where(&scan, is_visible))
                 })))
             }
             Query::Changes { prefix, after, wait_ms } => {
                 let wait = Duration::from_millis(u64::from(*wait_ms)).min(WATCH_WAIT);
-                self.changes_for(node, (reader, pod), prefix, *after, wait).await
+                self.changes_for(node, (reader, confined), prefix, *after, wait).await
             }
             Query::Past { revision, prefix, after, limit } => {
                 let scan = scan(prefix, after.as_ref(), *limit);
                 let page = node.state().read(|kv| {
                     let access = RecordAccess::new(kv, successor, reader);
-                    kv.at(*revision)
-                        .map(|past| past.scan_where(&scan, |key, entry| access.may_see(key, entry)))
+                    let past = kv.at(*revision)?;
+                    Ok(visible_page(kv, &access, confined, |is_visible| past.scan_where(&scan, is_visible)))
                 });
-                let from_long_history = |compacted| {
-                    history.map_or(Err(compacted), |history| history.scan(node, *revision, &scan))
+                let from_long_history = |compacted: Compacted| -> Result<Page, Compacted> {
+                    let page = history.ok_or(compacted)?.scan(node, *revision, &scan)?;
+                    Ok(match confined {
+                        Some(client) => node.state().read(|kv| client.limit_page(kv, page)),
+                        None => page,
+                    })
                 };
                 page.or_else(from_long_history).map(QueryResult::Page)
             }
@@ -163,13 +189,13 @@ impl EmbeddedStore {
     async fn changes_for(
         &self,
         node: &Node,
-        (reader, pod): (&Requester, Option<&Pod>),
+        (reader, confined): (&Requester, Option<&Confined>),
         prefix: &str,
         mut after: Revision,
         wait: Duration,
     ) -> Result<QueryResult, Compacted> {
         let _waiting = Arc::clone(&node.meters.watchers);
-        let asks_for_targets = pod.is_some() && prefix == FORMER_CANARIES;
+        let asks_for_targets = confined.is_some_and(Confined::is_pod) && prefix == FORMER_CANARIES;
         let prefix = if asks_for_targets { CANARIES_PREFIX } else { prefix };
         let history = self.inner.history.as_deref();
         let mut applied = node.state().watch();
@@ -191,7 +217,7 @@ impl EmbeddedStore {
                     pods::limit_to_former_targets(&mut changes, self.inner.owners.ownership.successor);
                     return Ok(());
                 }
-                pod.map_or(Ok(()), |pod| pod.limit_changes(kv, (prefix, after), &mut changes))
+                confined.map_or(Ok(()), |client| client.limit_changes(kv, (prefix, after), &mut changes))
             })?;
             if !changes.is_empty() {
                 return Ok(QueryResult::Changes(changes, to));
@@ -208,12 +234,17 @@ impl EmbeddedStore {
     }
 }
 
-fn scan_for_pod(kv: &Kv, scan: &Scan, access: &RecordAccess<'_>, pod: &Pod) -> Page {
-    let view = pod.view(kv);
-    let page = kv.scan_where(scan, |key, entry| access.may_see(key, entry) && view(key, entry).is_some());
-    let entries =
-        page.entries.iter().filter_map(|(key, entry)| Some((key.clone(), view(key, entry)?))).collect();
-    Page { entries, ..page }
+/// Returns a page with only what the reader may see. `scan` reads it, and skips the keys that its argument rejects.
+fn visible_page(
+    kv: &Kv,
+    access: &RecordAccess<'_>,
+    confined: Option<&Confined>,
+    scan: impl FnOnce(&dyn Fn(&Key, &Versioned) -> bool) -> Page,
+) -> Page {
+    let Some(client) = confined else { return scan(&|key, entry| access.may_see(key, entry)) };
+    let view = client.view(kv);
+    let page = scan(&|key, entry| access.may_see(key, entry) && view(key, entry).is_some());
+    client.limit_page(kv, page)
 }
 
 fn scan(prefix: &str, after: Option<&Key>, limit: u32) -> Scan {

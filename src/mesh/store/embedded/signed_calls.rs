@@ -40,7 +40,7 @@ impl EmbeddedStore {
         let is_vouched_for = signatory.as_ref().is_some_and(|signatory| {
             // Without identities anybody can pose as a server.
             signatory.request.as_ref().is_none_or(|request| {
-                self.inner.permissions.permits(call.from, node)
+                self.inner.permissions.permits_caller(call, node)
                     && (owners.identity.is_some() || is_recent(request.at_ms))
             })
         });

@@ -86,7 +86,7 @@ fn keys_of_a_service_are_writable_only_by_its_sidecars_and_operators() {
                 Owners::new(OWNERSHIP_RULES, Operators::new(operator), Some(web.clone()), Arc::default());
             let key = token.and_then(|token| OperatorKey::from_token(token.expose()));
             let is_operator = key.is_some_and(|key| owners.operators.active(key).is_some());
-            let writer = WriteClient { node: 1, caller: Some(&web), is_operator };
+            let writer = WriteClient { node: 1, caller: Some(&web), is_operator, is_server: false };
             let refusal = owners.refusal(&kv, &by("a", &request), writer, &BTreeSet::new());
             assert!(refusal.is_none() || owners.may_touch(&request), "{request:?}");
             writer.is_operator || refusal.is_none()
@@ -101,7 +101,7 @@ fn keys_of_a_service_are_writable_only_by_its_sidecars_and_operators() {
         // The same operation in the other branch is rejected too.
         let Request::Transact(Transaction { then, .. }) = &request else { continue };
         let otherwise = Request::Transact(Transaction { otherwise: then.clone(), ..Transaction::default() });
-        let writer = WriteClient { node: 1, caller: Some(&web), is_operator: false };
+        let writer = WriteClient { node: 1, caller: Some(&web), is_operator: false, is_server: false };
         let owners = Owners::new(OWNERSHIP_RULES, Operators::default(), Some(web.clone()), Arc::default());
         assert_eq!(
             owners.refusal(&kv, &by("a", &otherwise), writer, &BTreeSet::new()).is_none(),
@@ -129,7 +129,7 @@ fn a_writer_cannot_revoke_renew_or_join_a_lease_that_holds_keys_of_another_owner
     };
     kv.apply(&command(2, one(bound)));
     let owners = Owners::new(OWNERSHIP_RULES, Operators::default(), Some(web.clone()), Arc::default());
-    let writer = WriteClient { node: 1, caller: Some(&web), is_operator: false };
+    let writer = WriteClient { node: 1, caller: Some(&web), is_operator: false, is_server: false };
     let joining = |key| {
         one(Operation::Put { key: Key::new(key).unwrap(), value: "web".into(), stay: Lifetime::Lease(lease) })
     };
@@ -176,7 +176,7 @@ fn own_keys_are_closed_to_members_unless_a_rule_opens_them() {
             let refusal = owners.refusal(
                 &kv,
                 &command,
-                WriteClient { node: 1, caller, is_operator: false },
+                WriteClient { node: 1, caller, is_operator: false, is_server: false },
                 &BTreeSet::new(),
             );
             assert!(refusal.is_none() || owners.may_touch(&command.request));

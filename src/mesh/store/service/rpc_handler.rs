@@ -49,10 +49,11 @@ impl RpcHandler {
     fn dispatch(&self, call: Call) -> Result<ResponseFuture, Refusal> {
         let service = call.caller.as_ref().and_then(SpiffeId::service);
         // First, because later checks trust the id of a replica.
-        if service.is_some_and(|service| self.store.is_impostor(call.from, service)) {
+        if service.is_some_and(|service| self.store.is_impostor_on(call.from, service, call.machine)) {
             return Err(Refusal::new(StatusCode::FORBIDDEN, "this node ID belongs to a server of the store"));
         }
-        let may_be_server = || service.is_none_or(|service| self.store.server_services().admits(service));
+        let may_be_server =
+            || service.is_none_or(|service| self.store.server_services().admits(service, call.machine));
         if call.method.as_str() == BOOTSTRAP_METHOD {
             let parse_error =
                 || Refusal::new(StatusCode::BAD_REQUEST, "this version cannot parse the message");
@@ -68,7 +69,7 @@ impl RpcHandler {
         let no_replica = || Refusal::new(StatusCode::NOT_FOUND, "this node has no replica of the store");
         let node = parts.node.clone().ok_or_else(no_replica)?;
         self.admit_pod(&call, &node)?;
-        if (call.method.as_str().starts_with(RAFT_PREFIX) && !parts.permissions.permits(call.from, &node))
+        if (call.method.as_str().starts_with(RAFT_PREFIX) && !parts.permissions.permits_caller(&call, &node))
             || (matches!(call.method.as_str(), READMIT | quorum::PACKET) && !may_be_server())
         {
             return Err(no_server());
@@ -154,6 +155,13 @@ impl RpcHandler {
             return quorum::receive(tier.jobs().as_ref(), call).map(ready_response);
         }
         let (request, level): (QuorumRequest, Level) = protocol::parse_request(call)?;
+        let name = match &request {
+            QuorumRequest::Get(key) | QuorumRequest::Put(key, ..) => key.as_str(),
+            QuorumRequest::List { prefix, .. } => prefix.as_str(),
+        };
+        if let Some(why) = self.store.confined(call, node).and_then(|client| client.refuse_keys(name)) {
+            return Err(Refusal::new(StatusCode::FORBIDDEN, why));
+        }
         if matches!(request, QuorumRequest::Put(..)) {
             permitted()?;
         }
@@ -175,7 +183,10 @@ fn is_vote_of_seed(message: &Message) -> bool {
 }
 
 fn no_server() -> Refusal {
-    Refusal::new(StatusCode::FORBIDDEN, "this service may not keep a replica of the store (store.servers)")
+    Refusal::new(
+        StatusCode::FORBIDDEN,
+        "this sidecar may not keep a replica of the store (`outrigger invite --server`, or store.servers)",
+    )
 }
 
 fn ready_response(body: Bytes) -> ResponseFuture {

@@ -37,6 +37,25 @@ pub struct Record {
     pub removals: BTreeSet<Removal>,
     /// The gossip keys, by a hash that does not reveal them.
     pub gossip_keys: BTreeMap<Fingerprint, GossipKeyState>,
+    /// Who may keep a replica of the store, besides [`Self::servers`]. A server of release 0.6 drops it from the versions that it
+    /// signs; without it, every instance of a service with servers may.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store_servers: Option<StoreServers>,
+}
+
+/// Those who may keep a replica of the store. Only a ban ends that.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreServers {
+    /// The machines that were invited as servers, and those that were servers when the mesh was upgraded.
+    pub machines: BTreeSet<MachineId>,
+    /// The service of the servers in Kubernetes. Each of its pods can ask for the key of the authority.
+    pub accounts: BTreeSet<String>,
+}
+
+impl StoreServers {
+    fn contains(&self, other: &Self) -> bool {
+        self.machines.is_superset(&other.machines) && self.accounts.is_superset(&other.accounts)
+    }
 }
 
 /// A root certificate.
@@ -131,6 +150,24 @@ impl Record {
             own.number = own.number.max(other.number);
             own.is_retired |= other.is_retired;
         });
+        if let Some(servers) = &other.store_servers {
+            self.add_store_servers(servers);
+        }
+    }
+
+    /// Lets `servers` keep a replica of the store. From the first call on, no other instance of their services may.
+    pub fn add_store_servers(&mut self, servers: &StoreServers) {
+        let own = self.store_servers.get_or_insert_default();
+        own.machines.extend(&servers.machines);
+        own.accounts.extend(servers.accounts.iter().cloned());
+    }
+
+    /// All who may keep a replica of the store; `None` while that goes by the service.
+    pub fn permitted_store_servers(&self) -> Option<StoreServers> {
+        let mut permitted = self.store_servers.clone()?;
+        permitted.machines.extend(self.servers.keys());
+        permitted.machines.retain(|machine| !self.machines.contains_key(machine));
+        Some(permitted)
     }
 
     /// Whether it says all that `other` says, apart from the version and from bans that no longer matter.
@@ -139,7 +176,13 @@ impl Record {
         let has_tokens = |own: &BTreeMap<TokenId, Stamp>, other: &BTreeMap<TokenId, Stamp>| {
             other.iter().all(|(id, end)| *end < ended_before || own.contains_key(id))
         };
-        self.oldest_root >= other.oldest_root
+        // A version of release 0.6 must replace its predecessor, or sidecars of the two releases would never agree.
+        let has_store_servers = match (&self.store_servers, &other.store_servers) {
+            (Some(own), Some(other)) => own.contains(other),
+            (None, _) | (_, None) => true,
+        };
+        has_store_servers
+            && self.oldest_root >= other.oldest_root
             && self.signing_root >= other.signing_root
             && self.exposed_roots.is_superset(&other.exposed_roots)
             && other.machines.keys().all(|machine| self.machines.contains_key(machine))
@@ -249,3 +292,43 @@ const IGNORED_AFTER: Duration = DAY;
 const DROPPED_AFTER: Duration = Duration::from_secs(30 * 24 * 3600);
 /// More than the five voters and two standbys of the largest store.
 const MAX_SERVERS: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use outrigger_identity::{MachineKey, ca::Reason};
+
+    fn machine(name: &str) -> MachineId {
+        MachineKey::from_secret(name).id()
+    }
+
+    fn permitting(name: &str) -> Record {
+        let mut record = Record::default();
+        record
+            .add_store_servers(&StoreServers { machines: [machine(name)].into(), ..StoreServers::default() });
+        record
+    }
+
+    #[test]
+    fn a_machine_may_keep_a_replica_if_it_runs_the_authority_or_is_listed_until_it_is_banned() {
+        let entry =
+            Server { version: 1, node: "a".to_owned(), gossip: None, authority: None, services: None };
+        let mut record = Record { servers: [(machine("a"), entry)].into(), ..Record::default() };
+        assert_eq!(record.permitted_store_servers(), None);
+
+        record.merge(&permitting("b"));
+        record.merge(&permitting("c"));
+        record
+            .machines
+            .insert(machine("c"), Revocation { at: Stamp::default(), reason: Reason::Unspecified });
+
+        assert_eq!(record.permitted_store_servers().unwrap().machines, [machine("a"), machine("b")].into());
+    }
+
+    #[test]
+    fn only_a_version_without_any_list_replaces_one_that_permits_more_servers() {
+        let now = Stamp::default();
+        assert!(!permitting("a").contains(&permitting("b"), now));
+        assert!(Record::default().contains(&permitting("b"), now));
+    }
+}

@@ -30,7 +30,7 @@ pub fn changes(changes: &[outcome::Change], seen: Revision) -> KeyChangeList {
     let last = included.last().map(|change| change.revision);
     KeyChangeList {
         revision: Some(revision.max(last).unwrap_or_default().0),
-        items: included.iter().map(change).collect(),
+        items: included.iter().filter(|change| !change.is_placeholder()).map(change).collect(),
     }
 }
 

@@ -97,7 +97,9 @@ pub(super) async fn put(
 ) -> Result<AdminResponse, Problem> {
     let expected = "{\"key\": ..., \"value\" or \"value_base64\": ...}";
     let LeaderlessPut { key: text, value: plain, value_base64, ttl, if_revision } = parse(body, expected)?;
-    own.map_or(Ok(()), |own| own.check(&text))?;
+    if let Some(own) = own {
+        own.check(&text).await?;
+    }
     if ttl.is_some() || if_revision.is_some() {
         return Err(unsupported(quorum, &text, "a write with `--cas` or a time to live").into());
     }

@@ -46,7 +46,7 @@ pub(crate) async fn keep_alive_or_revoke(
     read_body(request).await?;
     // Only the servers know all keys of a lease. Whoever binds a key to an application's lease wants it kept alive.
     let is_checked = match own {
-        Some(own) => own.check_lease(store, lease).await? == LeaseOrigin::Found || is_revoke,
+        Some(own) => own.check_lease(lease).await? == LeaseOrigin::Found || is_revoke,
         None => false,
     };
     let store = if is_checked { store.on_behalf_of(APPLICATION_AUTHOR) } else { store.clone() };

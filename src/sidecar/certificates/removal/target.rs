@@ -72,7 +72,13 @@ impl Target {
         // A member may claim to be a server, so its service must have one, too.
         let may_be_server =
             members.is_empty() || facts().any(|facts| facts.store.is_some_and(|role| role.is_server));
-        let is_server = was_server || (may_be_server && has_servers(&service, &all.view, remover).await);
+        let machines: BTreeSet<MachineId> = certificates.iter().filter_map(Leaf::machine).collect();
+        let is_server = match &held.record().store_servers {
+            Some(listed) if !machines.is_empty() => was_server || !listed.machines.is_disjoint(&machines),
+            Some(_) | None => {
+                was_server || (may_be_server && has_servers(&service, &all.view, remover).await)
+            }
+        };
         let is_its = |leaf: &&Leaf| certificates.iter().any(|own| own.is_of_same_instance(leaf));
         let live = members.iter().filter(|member| member.state.is_live());
         let mut sharing: BTreeSet<_> =

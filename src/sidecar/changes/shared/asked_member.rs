@@ -11,6 +11,7 @@ use super::vote::{Ballot, RETRY_DELAY, VERIFICATION_TIME, Voter, attempt_timeout
 use crate::backend::{EntryWarnings, SharedBackend, Silence};
 use outrigger_admin::{Problem, changes::RelayingMember};
 use outrigger_api::sidecar::{ConfigFindings, RejectionFindings};
+use outrigger_config::{Record, Succession};
 use outrigger_membership::{Facts, Member, MemberId};
 use outrigger_process::{
     calls::{CALL_TIMEOUT, CallError, MemberCalls},
@@ -18,7 +19,7 @@ use outrigger_process::{
     state::ProcessState,
 };
 use outrigger_rpc::Refusal;
-use outrigger_rt::clock;
+use outrigger_rt::{clock, run_blocking};
 use outrigger_types::{RecordKind, Tags, UnknownNames};
 
 /// Question to a member: check a change that it has handed over.
@@ -96,6 +97,7 @@ impl AskedMember {
         }
         let is_needed = |key: &String| changed.contains(key) || RecordKind::from_key(key).is_some();
         let entries: Vec<_> = entries.iter().filter(|(key, _)| is_needed(key)).cloned().collect();
+        let entries = self.readable_part(entries, changed)?;
         let limit = attempt_timeout(entries.len(), changed.len(), Silence::Report);
         let accepts_unknown = unknown == UnknownNames::Accepted;
         for ballot in [Ballot::short, Ballot::full] {
@@ -122,6 +124,25 @@ impl AskedMember {
         let all: Vec<Vec<(String, String)>> =
             self.ask(&Inquiry::Instances(service.to_owned()), CALL_TIMEOUT).await?;
         Some(all.into_iter().map(Tags::new).collect())
+    }
+
+    /// Leaves out the `entries` that the member may not read; `None` if one of the `changed` is among them.
+    fn readable_part(
+        &self,
+        mut entries: Vec<(String, Bytes)>,
+        changed: &HashSet<String>,
+    ) -> Option<Vec<(String, Bytes)>> {
+        let hidden: HashSet<String> = run_blocking(|| {
+            let records: Vec<Record> =
+                entries.iter().filter_map(|(key, text)| Record::from_key(key, text.clone())).collect();
+            let succession = Succession::of(&records);
+            let hidden =
+                records.iter().filter(|record| !record.is_readable_by(&self.facts.service, &succession));
+            hidden.map(Record::key).collect()
+        });
+
+        entries.retain(|(key, _)| !hidden.contains(key));
+        hidden.is_disjoint(changed).then_some(entries)
     }
 
     async fn ask<A: DeserializeOwned>(&self, inquiry: &Inquiry, limit: Duration) -> Option<A> {

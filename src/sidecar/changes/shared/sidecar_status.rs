@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::neighbours::other_sidecars;
 use crate::{audience::Audience, backend::SidecarsQuery, pods::PodView};
 use outrigger_api::shared::{LeftOutEntry, SidecarList, SidecarStanding};
+use outrigger_config::Succession;
 use outrigger_membership::{Facts, Member};
 use outrigger_policy::authz::{EnforcementMode, Intentions};
 use outrigger_process::{
@@ -43,6 +44,9 @@ struct StatusRequest {
     /// the others, since other keys change too.
     #[serde(default)]
     entries: Option<Summary>,
+    /// The service of the asker, unless that is a server: `entries` counts no private entry that it may not read.
+    #[serde(default)]
+    reader: Option<String>,
 }
 
 /// The number of entries and the revision of the newest: a write changes the second, and a deletion the first.
@@ -52,7 +56,16 @@ fn summary<'r>(records: impl IntoIterator<Item = &'r SharedRecord>) -> Summary {
     records.into_iter().fold(Summary::default(), |(count, newest), one| (count + 1, newest.max(one.revision)))
 }
 
-/// Returns `request` for a member of `service`. A pod has only a part of the entries.
+/// The summary of the entries in `view` that both `service` and the asker of `request` may read.
+fn common_summary(view: &SharedView, service: &str, request: &StatusRequest) -> Summary {
+    let succession = Succession::of(view.records.iter().map(|entry| &entry.record));
+    let readers = [Some(service), request.reader.as_deref()];
+    summary(view.records.iter().filter(|entry| {
+        readers.iter().flatten().all(|reader| entry.record.is_readable_by(reader, &succession))
+    }))
+}
+
+/// Returns `request` for a member of `service`, which has only a part of the entries.
 fn request_for(state: &ProcessState, service: &str, request: &StatusRequest) -> Bytes {
     let mut request = request.clone();
     if request.entries.is_some() && state.tenants.is_pod(service) {
@@ -60,6 +73,8 @@ fn request_for(state: &ProcessState, service: &str, request: &StatusRequest) -> 
         let records: Vec<_> = view.records.iter().map(|one| one.record.clone()).collect();
         let needs = PodView::new(service, &records);
         request.entries = Some(summary(view.records.iter().filter(|one| needs.includes(&one.record))));
+    } else if request.entries.is_some() {
+        request.entries = Some(common_summary(&state.running().shared, service, &request));
     }
     serde_json::to_vec(&request).unwrap_or_default().into()
 }
@@ -142,7 +157,11 @@ fn pending_list(running: &Running, request: &StatusRequest) -> Option<Revision> 
 
 async fn wait_for_revision(state: &ProcessState, request: &StatusRequest) -> SidecarStatus {
     let view = state.running().shared;
-    if request.entries == Some(summary(&view.records)) && *state.served().borrow() >= view.revision {
+    let service = Arc::clone(&state.running().bundle.directory.local.name);
+    let has_entries = request.entries.is_some_and(|entries| {
+        entries == summary(&view.records) || entries == common_summary(&view, &service, request)
+    });
+    if has_entries && *state.served().borrow() >= view.revision {
         let status = local_status(&view, request.key.as_deref());
         return SidecarStatus { revision: status.revision.max(request.revision), ..status };
     }
@@ -189,8 +208,9 @@ pub async fn query_all(
     let entries = revision.is_none().then(|| summary(&state.running().shared.records));
     let revision = revision.unwrap_or_else(|| *state.served().borrow());
     let wait_ms = u64::try_from(wait.saturating_sub(NETWORK_MARGIN).as_millis()).unwrap_or(u64::MAX);
-    let request = &StatusRequest { key: key.clone(), revision, wait_ms, entries };
     let (view, bundle) = (calls.view(), state.running().bundle);
+    let reader = (!view.is_server()).then(|| bundle.directory.local.name.to_string());
+    let request = &StatusRequest { key: key.clone(), revision, wait_ms, entries, reader };
     let mut others = other_sidecars(&view);
     let all = others.len();
     others.retain(|(_, facts)| state.tenants.may_ask(&bundle.directory.local.name, &facts.service));
@@ -340,6 +360,7 @@ services: { api: { endpoints: [127.0.0.1:9000] } }
             revision: Revision(revision),
             wait_ms: 0,
             entries: None,
+            reader: None,
         };
         json!(item(("web-1", "web"), &request, result))
     }

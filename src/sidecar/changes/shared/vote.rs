@@ -437,7 +437,7 @@ impl Voter {
         (queries, not_asked)
     }
 
-    /// Returns the ballots for `voters`. That of a pod has only its entries, and it gets none if those stay as they are.
+    /// Returns the ballots for `voters`. Each has only the entries that its service may read, and a service gets none if those stay as they are.
     fn ballots(
         &self,
         voters: &[(Arc<Member>, Arc<Facts>)],
@@ -449,8 +449,9 @@ impl Voter {
             [Ballot::short, Ballot::full].map(|ballot| encode(&ballot(entries, changed, reroutes)))
         };
         let whole = both(entries, changed);
+        let has_private = run_blocking(|| records.iter().any(Record::is_private));
         let ballot = |service: &Arc<str>| {
-            if !self.state.tenants.is_pod(service) {
+            if !has_private && !self.state.tenants.is_pod(service) {
                 return Some(whole.clone());
             }
             let (entries, changed) = crate::pods::part_of_ballot(&self.state, service, records, changed);

@@ -20,6 +20,7 @@ mod place;
 mod policies;
 mod policy_keys;
 mod quota;
+mod readers;
 mod record;
 mod references;
 mod shared_file;

@@ -104,6 +104,18 @@ impl Sidecar<'_> {
     }
 }
 
+/// Returns whether the list `services` of an `only` may select `service`. An invalid list may.
+pub(super) fn may_select(services: &Node, service: &str, namespace: Option<&str>) -> bool {
+    matches_any(services, "services", (Some(service), namespace), &mut Report::default()) != Some(false)
+}
+
+/// Returns whether the entry `node` has an `only` with a mistake.
+pub(super) fn is_invalid(node: &Node) -> bool {
+    let mut report = Report::default();
+    Sidecar { service: "", node: "", tags: &Tags::default(), namespace: None }.is_target(node, &mut report);
+    report.failed()
+}
+
 /// Returns whether one of the patterns matches `actual`. Reads all of them, so that every error is reported.
 fn matches_any(
     node: &Node,

@@ -151,7 +151,7 @@ fn text(finding: &Finding<'_>, view: View) -> String {
             format!("the mesh has {} stores, whose rules and routes may differ: {each}", stores.len())
         }
         Fact::Unlisted => {
-            "this sidecar gets no replica of the store, because its service has no servers: set \
+            "this sidecar gets no replica of the store, because it has not joined as a server: set \
                            `store.mode: client`, or let it join with `outrigger invite --server`"
                 .into()
         }

@@ -301,12 +301,10 @@ fn describe_edits(
     let (place, mut withheld) = (section.place(key), Vec::new());
     let mut changes: Vec<_> =
         edits.remove.iter().map(|name| format!("removes {}", section.shown(key, name.as_str()))).collect();
+    let is_public = section.shared.is_some_and(|entry| !entry.record.is_private());
     for (name, _) in edits.set.iter().chain(&edits.add) {
         changes.push(format!("sets {name}"));
-        if place.is_substituted
-            || is_secret_header(name.as_str())
-            || !(local.is_trusted || section.shared.is_some())
-        {
+        if place.is_substituted || is_secret_header(name.as_str()) || !(local.is_trusted || is_public) {
             head.headers.insert(name, HeaderValue::from_static(MASK));
             withheld.push(name.to_string());
         }

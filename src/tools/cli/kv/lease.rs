@@ -21,7 +21,7 @@ use outrigger_types::counted;
     after_help = "A lease that is not kept alive expires, and the keys that were put with it are removed.\n\n\
                   Examples:\n  \
                   lease=$(outrigger kv lease grant 30s)\n  \
-                  outrigger kv put leader me --lease \"$lease\" --cas 0\n  \
+                  outrigger kv put web/leader me --lease \"$lease\" --cas 0\n  \
                   outrigger kv lease keep-alive \"$lease\"\n  \
                   outrigger kv lease revoke \"$lease\""
 )]

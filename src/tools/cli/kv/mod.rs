@@ -35,14 +35,16 @@ use outrigger_types::{counted, sanitise_char};
     after_help = "Exit codes: 0 success, 1 failed, 2 usage error, 4 cannot reach the sidecar, 5 no such key or\n\
                   lease, or no store, 6 access denied, 7 a comparison failed, 8 timeout of the store: a write may\n\
                   have happened.\n\n\
+                  A member has the keys below SERVICE/, here web/, and the prefixes that the operator has written to\n\
+                  outrigger/grants/SERVICE. Servers and the operator have all keys.\n\n\
                   Examples:\n  \
-                  outrigger kv put limits/web '{\"per_second\": 100}'\n  \
-                  outrigger kv put motd @motd.txt --ttl 1h\n  \
-                  outrigger kv get limits/web --consistency eventual\n  \
-                  outrigger kv put limits/web 200 --cas 17\n  \
-                  outrigger kv ls limits/\n  \
+                  outrigger kv put web/limits '{\"per_second\": 100}'\n  \
+                  outrigger kv put web/motd @motd.txt --ttl 1h\n  \
+                  outrigger kv get web/limits --consistency eventual\n  \
+                  outrigger kv put web/limits 200 --cas 17\n  \
+                  outrigger kv ls web/\n  \
                   outrigger kv get sessions/4711 --consistency session --session \"$TOKEN\"\n  \
-                  outrigger kv watch limits/\n  \
+                  outrigger kv watch web/\n  \
                   outrigger kv export > store.jsonl"
 )]
 pub(super) enum KvCommand {

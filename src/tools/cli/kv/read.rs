@@ -20,9 +20,9 @@ use outrigger_types::is_unsafe_char;
 #[derive(clap::Args, Debug)]
 #[command(after_help = "If the key does not exist, the exit code is 5 and standard output is empty.\n\n\
                   Examples:\n  \
-                  outrigger kv get limits/web\n  \
-                  outrigger kv get icon --raw > icon.png\n  \
-                  outrigger kv get limits/web -o json")]
+                  outrigger kv get web/limits\n  \
+                  outrigger kv get web/icon --raw > icon.png\n  \
+                  outrigger kv get web/limits -o json")]
 pub(crate) struct GetArgs {
     #[command(flatten)]
     admin: AdminArgs,
@@ -39,7 +39,7 @@ pub(crate) struct GetArgs {
 }
 
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Examples:\n  outrigger kv ls\n  outrigger kv ls limits/ --keys-only")]
+#[command(after_help = "Examples:\n  outrigger kv ls\n  outrigger kv ls web/ --keys-only")]
 pub(crate) struct ListArgs {
     #[command(flatten)]
     admin: AdminArgs,

@@ -29,7 +29,7 @@ use outrigger_types::{counted, decode_text};
                   was read. Keys with a lease are printed with the ID of the lease; `kv import` skips them.\n\n\
                   Examples:\n  \
                   outrigger kv export > store.jsonl\n  \
-                  outrigger kv export limits/ | outrigger kv import -a other:15000"
+                  outrigger kv export web/ | outrigger kv import -a other:15000"
 )]
 pub(crate) struct ExportArgs {
     #[command(flatten)]

@@ -20,7 +20,7 @@ use outrigger_console::{
                   stopped after a restart of the sidecar or a loss of the quorum. Exits with code 1 if changes were\n\
                   removed from the history before they could be printed.\n\n\
                   Examples:\n  \
-                  outrigger kv watch limits/\n  \
+                  outrigger kv watch web/\n  \
                   outrigger kv watch '' --after 17 -o json"
 )]
 pub(crate) struct WatchArgs {

@@ -22,10 +22,10 @@ use outrigger_types::decode_text;
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
-                  outrigger kv put limits/web '{\"per_second\": 100}'\n  \
-                  outrigger kv put motd @motd.txt --ttl 1h\n  \
-                  date | outrigger kv put last-run -\n  \
-                  outrigger kv put limits/web 200 --cas 17")]
+                  outrigger kv put web/limits '{\"per_second\": 100}'\n  \
+                  outrigger kv put web/motd @motd.txt --ttl 1h\n  \
+                  date | outrigger kv put web/last-run -\n  \
+                  outrigger kv put web/limits 200 --cas 17")]
 pub(crate) struct PutArgs {
     #[command(flatten)]
     admin: AdminArgs,
@@ -56,9 +56,9 @@ pub(crate) struct PutArgs {
 #[command(
     after_help = "Exits with code 5 if the key does not exist, or with --prefix if there are no matching keys.\n\n\
                   Examples:\n  \
-                  outrigger kv rm limits/web\n  \
-                  outrigger kv rm limits/web --cas 17\n  \
-                  outrigger kv rm limits/ --prefix"
+                  outrigger kv rm web/limits\n  \
+                  outrigger kv rm web/limits --cas 17\n  \
+                  outrigger kv rm web/ --prefix"
 )]
 pub(crate) struct RmArgs {
     #[command(flatten)]
@@ -93,7 +93,7 @@ pub(crate) struct RmArgs {
                   Additional exit codes: 0 `then` was executed, 7 `else` was executed.\n\n\
                   Examples:\n  \
                   outrigger kv txn -f lock.json\n  \
-                  echo '{\"then\": [{\"delete_prefix\": \"old/\"}]}' | outrigger kv txn -f -"
+                  echo '{\"then\": [{\"delete_prefix\": \"web/old/\"}]}' | outrigger kv txn -f -"
 )]
 pub(crate) struct TxnArgs {
     #[command(flatten)]

@@ -10,6 +10,15 @@ pub(super) fn example(kind: &str, subject: &str) -> (String, String) {
     let (name, value) = match kind {
         "SERVICE/" => return (format!("{subject}/key"), "1".to_owned()),
         "KEYSPACE/" => return (format!("fast/{subject}"), "1".to_owned()),
+        "routes/PRIVATE" => {
+            let route = json!({
+                "match": { "hosts": [format!("of-{subject}")] },
+                "direct_response": { "status": 418 },
+                "only": { "services": [subject] },
+            });
+            return (format!("routes/of-{subject}"), route.to_string());
+        }
+        "outrigger/grants/" => return (format!("{kind}nobody"), "jobs/".to_owned()),
         "intentions/" => (format!("nobody/{subject}"), rule),
         "ratelimits/" => (subject.to_owned(), json!({ "rate": "1000/s", "destination": subject })),
         "policies/" => (subject.to_owned(), json!({ "slow_start": "5s" })),

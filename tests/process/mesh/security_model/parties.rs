@@ -37,6 +37,8 @@ pub(super) enum Party {
     Outsider,
     /// The operator at the sidecar with the least rights. It has no column of its own.
     OperatorInPod,
+    /// A member with the service of the server, from an invitation without `--server`. Nor has it a column.
+    BesideServer,
 }
 
 impl Party {
@@ -64,13 +66,14 @@ impl Party {
             "application",
             "outsider",
             "operator in a pod",
+            "member with the service of the server",
         ][self as usize]
     }
 
     /// The service that "own" means.
     pub(super) fn service(self) -> &'static str {
         match self {
-            Self::Server => "mesh-server",
+            Self::Server | Self::BesideServer => "mesh-server",
             Self::Pod | Self::OperatorInPod => "app.prod",
             Self::Operator
             | Self::Reader
@@ -83,7 +86,7 @@ impl Party {
     }
 }
 
-/// One machine for each of [`SERVICES`].
+/// One machine for each of [`SERVICES`], and last that of [`Party::BesideServer`].
 pub(super) struct Mesh {
     machines: Vec<Machine>,
     ids: Vec<u64>,
@@ -97,7 +100,7 @@ pub(super) struct Mesh {
 
 impl Mesh {
     pub(super) async fn start() -> Self {
-        let mut server = Machine::init("s1", &["--restrict-admin"]).await;
+        let mut server = Machine::init("s1", &[]).await;
         server.stop("TERM").await;
         let keyspace = "  mode: server\n  keyspaces: { fast: { level: quorum, replicas: 1 } }\n";
         server.edit(|text| text.replace("  mode: server\n", keyspace));
@@ -106,7 +109,7 @@ impl Mesh {
         // What the servers of a cluster write. From then on, a service with a dot is the account of a namespace.
         server.succeed(&["kv", "put", "outrigger/servers/mesh-server", ""]).await;
         server.succeed(&["kv", "put", "outrigger/kubernetes/services/default/kubernetes", "{}"]).await;
-        let mut web = server.admit(&["web"], "web-1", &["--restrict-admin"]).await;
+        let mut web = server.admit(&["web"], "web-1", &[]).await;
         web.stop("TERM").await;
         let route = "routes: [{ match: { hosts: [localhost] }, service: admin }]";
         let admin = format!(
@@ -115,14 +118,15 @@ impl Mesh {
         );
         web.edit(|text| format!("{text}{route}\n{admin}\n"));
         web.start().await;
-        let pod = server.admit(&["app.prod"], "app-0.prod", &["--restrict-admin"]).await;
-        let shop = server.admit(&[VICTIM], "shop-1", &["--restrict-admin"]).await;
+        let pod = server.admit(&["app.prod"], "app-0.prod", &[]).await;
+        let shop = server.admit(&[VICTIM], "shop-1", &[]).await;
+        let beside = server.admit(&["mesh-server"], "plain-1", &[]).await;
         let token = server.read("operator.token").trim().to_owned();
-        let (machines, mut ids) = (vec![server, web, pod, shop], Vec::new());
+        let (machines, mut ids) = (vec![server, web, pod, shop, beside], Vec::new());
         for machine in &machines {
             eventually("all members have proved their services", async || {
                 let members = machine.members().await;
-                (members.len() == SERVICES.len() && members.iter().all(|one| one["confirmed"] == true))
+                (members.len() == machines.len() && members.iter().all(|one| one["confirmed"] == true))
                     .then_some(())
             })
             .await;
@@ -146,13 +150,21 @@ impl Mesh {
         (&self.machines[at], self.ids[at])
     }
 
+    /// The machine of a party, and its member ID.
+    pub(super) fn own(&self, party: Party) -> (&Machine, u64) {
+        if party == Party::BesideServer {
+            return (&self.machines[SERVICES.len()], self.ids[SERVICES.len()]);
+        }
+        self.member(party.service())
+    }
+
     pub(super) fn server(&self) -> &Machine {
         &self.machines[0]
     }
 
     /// Sends `line`, a method and a target, to the admin API that the party can reach.
     pub(super) async fn admin(&self, party: Party, line: &str, body: &str) -> Response {
-        let (own, _) = self.member(party.service());
+        let (own, _) = self.own(party);
         let authorization = match party {
             Party::Reader | Party::Ended | Party::OperatorInPod => self.sign(party, line, body).await,
             _ => format!("authorization: Bearer {}\r\n", self.token),
@@ -162,7 +174,9 @@ impl Mesh {
             Party::Reader | Party::Ended | Party::OperatorInPod => {
                 (own.address(15000), self.is_root.then_some(NOBODY), &*authorization)
             }
-            Party::Server | Party::Member | Party::Pod => (own.address(15000), None, ""),
+            Party::Server | Party::Member | Party::BesideServer | Party::Pod => {
+                (own.address(15000), None, "")
+            }
             Party::LocalUser => (own.address(15000), Some(NOBODY), ""),
             // Directly it is a local user, so this is its other way: through its sidecar.
             Party::Application => (own.address(15001), None, ""),
@@ -213,8 +227,7 @@ impl Mesh {
             return Dialer::anonymous();
         }
         // A renewal replaces the whole set.
-        let set = std::fs::canonicalize(self.member(party.service()).0.path("identity/current"))
-            .expect("a certificate");
+        let set = std::fs::canonicalize(self.own(party).0.path("identity/current")).expect("a certificate");
         let read = |name| std::fs::read_to_string(set.join(name)).expect("a file of the certificate");
         Dialer::with_cert(&Credentials { chain: read("tls.crt"), key: read("tls.key"), serial: 0 })
     }

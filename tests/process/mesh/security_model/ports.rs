@@ -67,7 +67,7 @@ async fn is_let_through(mesh: &Mesh, party: Party, service: &str, method: &str, 
     let (callee, to) = mesh.member(service);
     let request = http::Request::post(format!("https://member/v1/{method}"))
         .header("outrigger-cluster", "default")
-        .header("outrigger-from", mesh.member(party.service()).1)
+        .header("outrigger-from", mesh.own(party).1)
         .header("outrigger-to", to)
         .header("outrigger-deadline-ms", 10_000)
         .header(

@@ -20,7 +20,11 @@ pub(super) fn admin_routes() -> BTreeSet<String> {
 
 pub(super) fn kinds_of_keys() -> BTreeSet<String> {
     let own = matches(r#"const \w+: &str = "(outrigger/[a-z/]+)";"#, &source(""));
-    let shared = outrigger::store::core::area::SHARED_PREFIXES.into_iter().chain(["SERVICE/", "KEYSPACE/"]);
+    let shared = outrigger::store::core::area::SHARED_PREFIXES.into_iter().chain([
+        "SERVICE/",
+        "KEYSPACE/",
+        "routes/PRIVATE",
+    ]);
     own.into_iter().chain(shared.map(str::to_owned)).collect()
 }
 

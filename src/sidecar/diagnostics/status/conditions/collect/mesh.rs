@@ -173,7 +173,8 @@ impl Collector<'_> {
             }
             let Some(id) = facts.store.and_then(|role| role.founded) else { continue };
             // Any member can claim a store, so a client with another one reports that by itself.
-            if self.view.own == Some(member.id) || (member.is_identified && services.admits(&facts.service)) {
+            if self.view.own == Some(member.id) || (member.is_identified && services.admits_node(member.id.0))
+            {
                 match stores.iter_mut().find(|(known, _)| StoreId(*known).is_same_store(StoreId(id))) {
                     Some((_, nodes)) => nodes.push(&facts.node),
                     None => stores.push((id, vec![&facts.node])),
@@ -186,12 +187,14 @@ impl Collector<'_> {
             );
         }
         let own = &self.running.bundle.directory.local.name;
+        let machine =
+            self.parts.identity.as_ref().and_then(|identity| identity.mesh.material().leaf.info.machine);
         Some(Store {
             has_quorum: status.has_quorum,
             failure: status.failure.clone(),
             disk: status.away.as_ref().map(|away| (away.trouble, away.why.to_string())),
             obstacle: status.obstacle.clone(),
-            is_unlisted: services.list().borrow().as_ref().is_some_and(|list| !list.includes(own)),
+            is_unlisted: services.is_unlisted(own, machine),
             warnings: status.warnings.clone(),
             ..seen
         })
