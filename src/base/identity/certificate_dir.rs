@@ -55,11 +55,11 @@ impl CertificateDir {
         let number = sets.iter().map(|(number, _)| *number).max().unwrap_or(0).saturating_add(1);
         let name = format!("{SET_PREFIX}{number}");
         let set = self.0.join(&name);
-        ca::make_directory(&set)?;
-        ca::write(&set.join(KEY), &files.key, Mode::Private)?;
-        ca::write(&set.join(CERTIFICATE), &files.chain, Mode::Public)?;
-        ca::write(&set.join(ROOTS), &files.roots, Mode::Public)?;
-        ca::write(&set.join(CRLS), &files.crls, Mode::Public)?;
+        if let Err(error) = write_set(&set, files) {
+            // On a full disk, each attempt would leave another part of a set.
+            let _ = fs::remove_dir_all(&set);
+            return Err(error);
+        }
         let current = self.0.join(CURRENT);
         self.update_link(&current, &name).map_err(|source| ca::file_error("write", &current, source))?;
         for (_, old) in sets {
@@ -69,6 +69,11 @@ impl CertificateDir {
         Ok(())
     }
 
+    /// Returns the link that [`Self::write`] replaces.
+    pub fn link(&self) -> PathBuf {
+        self.0.join(CURRENT)
+    }
+
     fn update_link(&self, current: &Path, name: &str) -> io::Result<()> {
         let temp_path = self.0.join(".current.draft");
         ca::remove_if_exists(&temp_path)?;
@@ -76,6 +81,14 @@ impl CertificateDir {
         fs::rename(&temp_path, current)?;
         File::open(&self.0)?.sync_all()
     }
+}
+
+fn write_set(set: &Path, files: &PemFiles) -> Result<(), CaError> {
+    ca::make_directory(set)?;
+    ca::write(&set.join(KEY), &files.key, Mode::Private)?;
+    ca::write(&set.join(CERTIFICATE), &files.chain, Mode::Public)?;
+    ca::write(&set.join(ROOTS), &files.roots, Mode::Public)?;
+    ca::write(&set.join(CRLS), &files.crls, Mode::Public)
 }
 
 const CURRENT: &str = "current";

@@ -11,7 +11,10 @@ use crate::{
     names::{MachineId, from_hex},
     random_bytes, sha256,
 };
-use outrigger_rt::files::{create_private_directory, replace_private};
+use outrigger_rt::{
+    files::{create_private_directory, replace_private},
+    unsaved,
+};
 use outrigger_types::decode_text;
 
 /// An Ed25519 key. Hidden in debug output.
@@ -67,10 +70,14 @@ impl MachineKey {
     /// Replaces the key in `directory`. Blocks.
     ///
     /// # Errors
-    /// The kernel's error; the old key remains.
+    /// The kernel's error. The old key remains until a running sidecar has [written it again](unsaved).
     pub fn write(&self, directory: &Path) -> io::Result<()> {
-        create_private_directory(directory)?;
-        replace_private(&directory.join(Self::FILE), format!("{}\n", HEXLOWER.encode(&self.seed)).as_bytes())
+        let content = format!("{}\n", HEXLOWER.encode(&self.seed));
+        let directory = directory.to_owned();
+        unsaved::save_with(&directory.join(Self::FILE), move || {
+            create_private_directory(&directory)?;
+            replace_private(&directory.join(Self::FILE), content.as_bytes())
+        })
     }
 
     /// The ID of its machine.

@@ -16,6 +16,7 @@ pub mod allocator;
 pub mod clock;
 pub mod files;
 pub mod random;
+pub mod unsaved;
 pub mod users;
 
 pub use blocking::{run_blocking, spawn_blocking};

@@ -26,7 +26,10 @@ use outrigger_identity::{
     FileError,
     bounded_file::{self, Readers},
 };
-use outrigger_rt::files::{NO_FOLLOW, create_private_directory, inherit_owner, replace_private};
+use outrigger_rt::{
+    files::{NO_FOLLOW, create_private_directory, inherit_owner, replace_private},
+    unsaved,
+};
 
 const LOCK_FILE: &str = "lock";
 const NODE_FILE: &str = "node";
@@ -156,7 +159,7 @@ impl DataDir {
         if node.generation <= *stored_generation {
             return Ok(());
         }
-        replace(&dir.directory.join(NODE_FILE), &format!("{} {}\n", node.id, node.generation))?;
+        save(&dir.directory.join(NODE_FILE), format!("{} {}\n", node.id, node.generation))?;
         *stored_generation = node.generation;
         Ok(())
     }
@@ -229,10 +232,16 @@ impl DataDir {
     fn persist_json(&self, name: &str, value: &impl Serialize) -> Result<(), DataDirError> {
         let Some(dir) = &self.0 else { return Ok(()) };
         let _guard = dir.stored_generation.lock().unwrap_or_else(PoisonError::into_inner);
-        replace(&dir.directory.join(name), &format!("{}\n", serde_json::json!(value)))
+        save(&dir.directory.join(name), format!("{}\n", serde_json::json!(value)))
     }
 
-    /// Stores the keyring; returns whether there is a data directory. Blocks.
+    /// Stores a keyring that is used in any case, now or once the disk works again. Blocks.
+    pub(super) fn keep_keyring(&self, keyring: &Keyring) -> Result<(), DataDirError> {
+        let Some(dir) = &self.0 else { return Ok(()) };
+        save(&dir.directory.join(KEYRING_FILE), key_lines(keyring.keys().map(|(_, key)| key)))
+    }
+
+    /// Stores the keyring, or changes nothing; returns whether there is a data directory. Blocks.
     pub(super) fn persist_keyring(&self, keyring: &Keyring) -> Result<bool, DataDirError> {
         let Some(dir) = &self.0 else { return Ok(false) };
         let _guard = dir.stored_generation.lock().unwrap_or_else(PoisonError::into_inner);
@@ -259,8 +268,12 @@ pub fn store_keys<'k>(
     directory: &Path,
     keys: impl IntoIterator<Item = &'k GossipKey>,
 ) -> Result<(), DataDirError> {
-    let text: String = keys.into_iter().map(|key| format!("{}\n", key.expose())).collect();
-    replace(&directory.join(KEYRING_FILE), &text)
+    let path = directory.join(KEYRING_FILE);
+    replace_private(&path, key_lines(keys).as_bytes()).map_err(|source| DataDirError::File { path, source })
+}
+
+fn key_lines<'k>(keys: impl IntoIterator<Item = &'k GossipKey>) -> String {
+    keys.into_iter().map(|key| format!("{}\n", key.expose())).collect()
 }
 
 /// Returns the gossip addresses that a member with `params` knows before it has started. Blocks; changes nothing.
@@ -298,9 +311,10 @@ fn read(path: &Path) -> Result<Option<String>, DataDirError> {
     }
 }
 
-fn replace(path: &Path, text: &str) -> Result<(), DataDirError> {
+/// After an error, the file is [written again](unsaved).
+fn save(path: &Path, text: String) -> Result<(), DataDirError> {
     let failed = |source| DataDirError::File { path: path.to_owned(), source };
-    replace_private(path, text.as_bytes()).map_err(failed)
+    unsaved::save(path, text.into_bytes()).map_err(failed)
 }
 
 #[cfg(test)]
@@ -357,11 +371,11 @@ mod tests {
         let directory = Directory::new("forged");
         let home = directory.open();
         for forged in [MAX_GENERATION - 1, MAX_GENERATION, u64::MAX] {
-            replace(&directory.0.join(NODE_FILE), &format!("{} {forged}\n", MemberId(1))).unwrap();
+            save(&directory.0.join(NODE_FILE), format!("{} {forged}\n", MemberId(1))).unwrap();
             let begun = home.load_node(MemberId(2), 100).unwrap();
             assert_eq!(begun, NodeGeneration { id: MemberId(1), generation: 100 }, "{forged}");
         }
-        replace(&directory.0.join(NODE_FILE), &format!("{} {}\n", MemberId(1), MAX_GENERATION - 2)).unwrap();
+        save(&directory.0.join(NODE_FILE), format!("{} {}\n", MemberId(1), MAX_GENERATION - 2)).unwrap();
         assert_eq!(home.load_node(MemberId(2), 100).unwrap().generation, MAX_GENERATION - 1);
     }
 
@@ -411,14 +425,14 @@ mod tests {
         let directory = Directory::new("damaged");
         let home = directory.open();
         for text in ["", "zz 1", "12", "12 x"] {
-            replace(&directory.0.join(NODE_FILE), text).unwrap();
+            save(&directory.0.join(NODE_FILE), text.to_string()).unwrap();
             assert!(matches!(home.load_node(MemberId(1), 1), Err(DataDirError::Damaged(_))), "{text}");
         }
         for text in ["", "abc\n", &format!("{}\n", "a".repeat(63))] {
-            replace(&directory.0.join(KEYRING_FILE), text).unwrap();
+            save(&directory.0.join(KEYRING_FILE), text.to_string()).unwrap();
             assert!(matches!(home.load_keyring(&key("a")), Err(DataDirError::Damaged(_))), "{text}");
         }
-        replace(&directory.0.join(KEYRING_FILE), &"a".repeat(64)).unwrap();
+        save(&directory.0.join(KEYRING_FILE), "a".repeat(64)).unwrap();
         fs::set_permissions(directory.0.join(KEYRING_FILE), fs::Permissions::from_mode(0o644)).unwrap();
         assert!(matches!(home.load_keyring(&key("a")), Err(DataDirError::Read(FileError::Exposed(_)))));
     }

@@ -477,7 +477,7 @@ impl Driver {
         let (data_dir, members) = (Arc::clone(&self.data_dir), self.remembered.clone());
         self.tasks.spawn_blocking(move || {
             if let Err(error) = data_dir.persist_members(&members) {
-                tracing::warn!(%error, "cannot write the members to mesh.data_dir; the next start may need a seed");
+                tracing::warn!(%error, "cannot write the members to mesh.data_dir; retrying");
             }
             TaskResult::Remembered
         });
@@ -493,7 +493,7 @@ impl Driver {
         let (data_dir, holdings) = (Arc::clone(&self.data_dir), addresses.stored());
         self.tasks.spawn_blocking(move || {
             if let Err(error) = data_dir.persist_addresses(&holdings) {
-                tracing::error!(%error, "cannot write the addresses of members to mesh.data_dir; after a restart, calls to those that are down may leave in plaintext");
+                tracing::error!(%error, "cannot write the addresses of members to mesh.data_dir; retrying");
             }
             TaskResult::AddressesStored(revision)
         });

@@ -336,7 +336,7 @@ impl Trust {
         if let Err(error) = written
             && !has_failed_before
         {
-            tracing::error!(directory = %directory.display(), %error, "cannot write trust.json; its bans apply until the next start");
+            tracing::error!(directory = %directory.display(), %error, "cannot write trust.json; retrying");
         }
     }
 }

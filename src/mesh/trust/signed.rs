@@ -14,7 +14,10 @@ use outrigger_identity::{
     ca::{Authority, CaError, Fingerprint},
     is_signed_by_root, parse_certificates,
 };
-use outrigger_rt::files::{create_private_directory, replace_private};
+use outrigger_rt::{
+    files::{create_private_directory, replace_private},
+    unsaved,
+};
 
 /// A version of the record with a signature that may be wrong.
 #[derive(Clone, Debug)]
@@ -118,10 +121,14 @@ pub fn read_file(directory: &Path) -> io::Result<Vec<Arc<Signed>>> {
 /// Replaces the versions in `directory`. Blocks.
 ///
 /// # Errors
-/// The kernel's error; the old file remains.
+/// The kernel's error. The old file remains until a running sidecar has [written it again](unsaved).
 pub fn write_file(directory: &Path, versions: Vec<Signed>) -> io::Result<()> {
-    create_private_directory(directory)?;
-    replace_private(&directory.join(FILE), &serde_json::to_vec(&File { format: FORMAT, versions })?)
+    let content = serde_json::to_vec(&File { format: FORMAT, versions })?;
+    let directory = directory.to_owned();
+    unsaved::save_with(&directory.join(FILE), move || {
+        create_private_directory(&directory)?;
+        replace_private(&directory.join(FILE), &content)
+    })
 }
 
 /// The certificate of a root of `record`, if it has the fingerprint under which it is listed.

@@ -21,7 +21,7 @@ use outrigger_net::{
     capture::{self, Applied, REQUEST_FILE, Request, Scope},
 };
 use outrigger_process::state::{CaptureState, Process, ProcessState};
-use outrigger_rt::{Phase, clock, files, run_blocking};
+use outrigger_rt::{Phase, clock, run_blocking, unsaved};
 use outrigger_snapshot::{SnapshotCell, listeners::CaptureScope};
 use outrigger_types::Mono;
 
@@ -163,7 +163,7 @@ fn update(request: &mut Request, mut known: BTreeSet<IpAddr>, now: u64, kept: u6
 }
 
 fn save(file: &Path, request: &Request) -> io::Result<()> {
-    files::replace_private(file, &serde_json::to_vec(request)?)
+    unsaved::save(file, serde_json::to_vec(request)?)
 }
 
 #[cfg(test)]

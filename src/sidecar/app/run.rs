@@ -130,6 +130,7 @@ async fn serve(
     let (access_log, access_owner) = access_log.map_err(RunError::start("cannot open the access log"))?;
     let admin_sockets = AdminSockets::bind(&bundle)?;
     let mut process = Process { state, registry, drain, tasks: Tasks::default(), mesh_thread };
+    process.tasks.spawn("unsaved files", outrigger_rt::unsaved::retry(process.drain.watch()));
 
     let started = tokio::select! {
         started = start_identity(&bundle, &log, &admin_sockets, &mut process) => Some(started?),

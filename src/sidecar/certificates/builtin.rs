@@ -226,12 +226,12 @@ impl CertificateFetcher {
             return;
         }
         let (dir, files) = (self.dir.clone(), files.clone());
-        let written = outrigger_rt::spawn_blocking(move || dir.write(&files)).await;
+        let link = dir.link();
+        let write = move || dir.write(&files).map_err(|error| std::io::Error::other(error_chain(&error)));
+        let written =
+            outrigger_rt::spawn_blocking(move || outrigger_rt::unsaved::save_with(&link, write)).await;
         if let Ok(Err(error)) = written {
-            tracing::error!(
-                error = error_chain(&error),
-                "cannot write the certificate to disk; it is used until the next start"
-            );
+            tracing::error!(%error, "cannot write the certificate to disk; retrying");
         }
     }
 
@@ -374,10 +374,7 @@ impl CertificateFetcher {
         self.machine = Some(key.clone());
         let directory = self.config.dir.clone();
         if let Err(error) = read_blocking(move || key.write(&directory)).await {
-            tracing::error!(
-                error,
-                "cannot write machine.key; once its certificate has expired, this machine needs a token"
-            );
+            tracing::error!(error, "cannot write machine.key; retrying");
         }
         Ok(issued)
     }

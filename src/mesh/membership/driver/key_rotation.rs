@@ -187,7 +187,7 @@ impl Driver {
         if is_done { self.replace_keyring(keyring, sender) } else { Err(error) }
     }
 
-    pub(super) fn replace_keyring(&mut self, keyring: Keyring, sender: &str) -> Result<(), KeyringError> {
+    fn replace_keyring(&mut self, keyring: Keyring, sender: &str) -> Result<(), KeyringError> {
         // The file is small and rarely written. A key that could not be stored must not be advertised.
         let is_persisted = self
             .data_dir
@@ -198,6 +198,11 @@ impl Driver {
                 "gossip keyring is not stored and will be lost at the next restart: mesh.data_dir is not set"
             );
         }
+        self.use_keyring(keyring, sender);
+        Ok(())
+    }
+
+    pub(super) fn use_keyring(&mut self, keyring: Keyring, sender: &str) {
         let (primary, keys) = (keyring.primary(), keyring.keys().count());
         self.queries.keyring.send_replace(keyring.clone());
         if let Some(trust) = &self.connector.trust {
@@ -208,7 +213,6 @@ impl Driver {
         self.publish_facts();
         // Before the sender learns of the change, so that this member does not list its old keys afterwards.
         self.publish();
-        Ok(())
     }
 }
 

@@ -238,12 +238,12 @@ impl Driver {
             for key in parsed {
                 keyring.install(&key);
             }
-            match self.replace_keyring(keyring, "the record of trust") {
-                Ok(()) => self.joining.exchange_soon(),
-                Err(error) => {
-                    tracing::warn!(%error, "cannot take the gossip key that has replaced this node's");
-                }
+            // A full disk must not keep a retired key in use.
+            if let Err(error) = self.data_dir.keep_keyring(&keyring) {
+                tracing::error!(%error, "cannot write the gossip keyring; retrying");
             }
+            self.use_keyring(keyring, "the record of trust");
+            self.joining.exchange_soon();
         }
         let is_stranded = followed.first().is_some_and(|key| keys::is_retired(held.record(), own.hash(key)));
         let since = self.trust_sync.stranded_since.unwrap_or_else(clock::now);

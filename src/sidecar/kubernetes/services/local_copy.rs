@@ -11,7 +11,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::Published;
-use outrigger_rt::{files::replace_private, spawn_blocking};
+use outrigger_rt::{spawn_blocking, unsaved};
 use outrigger_snapshot::{KubernetesService, KubernetesServices, Location};
 use outrigger_types::{CollectMap as _, kubernetes::Service};
 
@@ -46,7 +46,7 @@ pub(super) async fn keep(path: PathBuf, published: &Published) {
         let result =
             spawn_blocking(move || write(&file, &services)).await.unwrap_or_else(|error| Err(error.into()));
         if let (Err(error), false) = (&result, has_failed) {
-            tracing::warn!(file = %path.display(), %error, "cannot write the copy of the Services; a restart needs the store");
+            tracing::warn!(file = %path.display(), %error, "cannot write the copy of the Services; retrying");
         }
         has_failed = result.is_err();
         tokio::time::sleep(INTERVAL).await;
@@ -66,7 +66,7 @@ fn read(path: &Path) -> io::Result<KubernetesServices> {
 
 fn write(path: &Path, services: &KubernetesServices) -> io::Result<()> {
     let copy = LocalCopy { format: FORMAT, services: services.by_name().collect_map() };
-    replace_private(path, &serde_json::to_vec(&copy)?)
+    unsaved::save(path, serde_json::to_vec(&copy)?)
 }
 
 const FORMAT: u32 = 1;
