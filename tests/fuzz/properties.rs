@@ -57,14 +57,17 @@ pub(crate) use self::{
     queue::queue_link,
     quorum::{store_quorum, store_quorum_disk},
     rate_limits::demand_report,
-    store::{backup, rpc_head, store_bodies, store_commands, store_founding, store_image, store_record},
+    store::{
+        backup, rpc_head, store_bodies, store_commands, store_founding, store_image, store_record,
+        store_stamps,
+    },
 };
 
 /// A property with the name of its fuzz target.
 pub(crate) type Property = (&'static str, fn(&[u8]));
 
 /// All properties.
-pub(crate) const ALL: [Property; 43] = [
+pub(crate) const ALL: [Property; 44] = [
     ("h1_head", h1_head),
     ("h1_chunked", h1_chunked),
     ("h1_guard", h1_guard),
@@ -106,6 +109,7 @@ pub(crate) const ALL: [Property; 43] = [
     ("backup", backup),
     ("store_image", store_image),
     ("store_record", store_record),
+    ("store_stamps", store_stamps),
     ("store_quorum", store_quorum),
     ("store_quorum_disk", store_quorum_disk),
 ];

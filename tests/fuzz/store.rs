@@ -268,3 +268,37 @@ pub(crate) fn store_record(input: &[u8]) {
         }
     }
 }
+
+/// Proposes `input` as the record of a hand-back of one entry.
+pub(crate) fn store_stamps(input: &[u8]) {
+    use outrigger::store::core::{
+        command::{Lifetime, Operation, Transaction},
+        key::Key,
+        stamps::{Cause, Journal, KeyHash, Stamp, leader},
+    };
+
+    const ENTRY: &str = "intentions/a";
+    let now = Stamp(1000);
+    let mut transaction = Transaction::put(Key::new(ENTRY).expect("a key"), "{}".into(), Lifetime::Forever);
+    transaction.then.push(Operation::Put {
+        key: now.key(),
+        value: input.to_vec().into(),
+        stay: Lifetime::Forever,
+    });
+    let Ok(Some(proposal)) = leader::take_proposal(&mut transaction) else { return };
+    let recorded =
+        leader::with_record(&Kv::default(), &Journal::default(), &transaction, Some(&proposal), now);
+    let Some(Operation::Put { key, value, .. }) = recorded.ok().and_then(|mut recorded| recorded.then.pop())
+    else {
+        return;
+    };
+
+    let mut journal = Journal::default();
+    journal.update(key.as_str(), Some(&value));
+    assert_eq!(journal.head(), now);
+    if proposal.cause == Cause::HandedBack {
+        let index = journal.index();
+        assert!(index.len() == 1 && index[&KeyHash::of(ENTRY)].stamp < now);
+        assert_eq!(journal.milestones().floor(), Stamp::default());
+    }
+}

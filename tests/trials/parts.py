@@ -108,6 +108,7 @@ PARTS: dict[str, list[Entry]] = {
         quick(Lane.CLUSTERS, "quorum"),
         Entry(Lane.CLUSTERS, "stale_servers"),
         Entry(Lane.CLUSTERS, "disk_snapshots", "disk_snapshots --times 100", limit_seconds=1200),
+        quick(Lane.CLUSTERS, "lost_changes"),
         Entry(Lane.CLUSTERS, "crash_loop --times 20", "crash_loop"),
         quick(Lane.CLUSTERS, "disk_faults"),
         quick(Lane.CLUSTERS, "etcd_cluster"),

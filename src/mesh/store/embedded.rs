@@ -11,6 +11,7 @@ mod request_handler;
 mod server_selection;
 mod servers;
 mod signed_calls;
+mod stamping;
 mod status;
 mod substitute;
 
@@ -19,7 +20,7 @@ use std::{
     fmt,
     sync::{
         Arc, Mutex, OnceLock,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -107,6 +108,9 @@ pub(super) struct ServerHints {
     obstacle: Mutex<Option<String>>,
     /// Revision of the shared configuration in use; 0 if unknown.
     pub(super) applied_revision: AtomicU64,
+    /// Set when this server has given up its log, because the others had lost some of its writes.
+    has_lost_writes: AtomicBool,
+    last_stamp: stamping::LastStamp,
 }
 
 impl fmt::Debug for EmbeddedStore {

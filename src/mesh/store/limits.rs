@@ -33,13 +33,14 @@ impl EmbeddedStore {
     async fn propose_if_permitted(
         &self,
         node: &Node,
-        command: Command,
+        mut command: Command,
         writer: WriteClient<'_>,
     ) -> Result<StoreReply<Outcome>, StoreReply<Outcome>> {
         self.inner.admission.catch_up(node).await?;
+        let proposal = self.take_proposal(node, &mut command, writer)?;
         let _turn = self.inner.owners.authorize(node, &command, writer, &self.inner.peers).await?;
         let priority = if writer.is_operator { Priority::Steering } else { Priority::Member };
-        self.propose_within_quotas(node, command, priority).await
+        self.propose_with_record(node, command, proposal, priority).await
     }
 }
 

@@ -19,6 +19,7 @@ use outrigger_rt::clock;
 use outrigger_store_core::{
     area::{self, Area, FORMER_CANARIES, SHARED_PREFIXES, is_shared},
     grants::{GRANTS_PREFIX, grant_key},
+    stamps::STAMPS_PREFIX,
 };
 use outrigger_types::{
     RecordKind,
@@ -183,7 +184,7 @@ pub(crate) fn limit_to_former_targets(changes: &mut Vec<Change>, successor: Succ
     });
 }
 
-/// Those of Outrigger's own keys that every pod needs: the Services, and who the servers are.
-const PUBLIC_PREFIXES: [&str; 2] = [SERVICES_PREFIX, writers::SERVICES_PREFIX];
+/// Those of Outrigger's own keys that every pod needs: the Services, who the servers are, and the stamps of changes.
+const PUBLIC_PREFIXES: [&str; 3] = [SERVICES_PREFIX, writers::SERVICES_PREFIX, STAMPS_PREFIX];
 /// A pod that is further behind reads the present. Longer than a watch waits for a server.
 const RECENT: Duration = Duration::from_secs(60);

@@ -7,12 +7,14 @@ pub const OWN_PREFIX: &str = "outrigger/";
 pub const RECORDS_PREFIX: &str = "outrigger/idempotency/";
 /// Prefix of canaries; the name of their service follows.
 pub const CANARIES_PREFIX: &str = "canaries/";
+/// Prefix of rollouts; their name follows.
+pub const ROLLOUTS_PREFIX: &str = "rollouts/";
 /// No key has this prefix. A pod that asks for its changes gets the former targets of canaries, since it may not
 /// read their history.
 pub const FORMER_CANARIES: &str = "outrigger/former-canaries/";
 /// Prefixes of the shared entries, which steer the traffic.
 pub const SHARED_PREFIXES: [&str; 6] =
-    ["intentions/", "routes/", "policies/", "ratelimits/", CANARIES_PREFIX, "rollouts/"];
+    ["intentions/", "routes/", "policies/", "ratelimits/", CANARIES_PREFIX, ROLLOUTS_PREFIX];
 
 /// A part of the keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

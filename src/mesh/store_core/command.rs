@@ -261,7 +261,7 @@ impl Transaction {
         self.compare.len().max(self.then.len()).max(self.otherwise.len())
     }
 
-    fn check(&self) -> Result<(), RequestError> {
+    pub(crate) fn check(&self) -> Result<(), RequestError> {
         let is_plain = |operation: &Operation| {
             matches!(operation, Operation::Put { stay: Lifetime::Forever, .. } | Operation::Delete(_))
         };

@@ -17,4 +17,5 @@ pub mod quorum;
 pub mod quorum_failure;
 pub mod quota;
 pub mod rollback;
+pub mod stamps;
 pub mod usage;

@@ -161,7 +161,7 @@ pub(super) const ENDPOINTS: [(&str, Handler, &str, &str); 52] = [
         "/v1/state/revert",
         Change(State(Revert)),
         "POST",
-        "revert to a revision; POST {\"revision\": 17} or {\"before_restore\": true}, optionally with `only`, `if_revision`, `dry_run`",
+        "revert to a revision; POST {\"revision\": 17}, {\"before_restore\": true} or {\"restored\": true}, optionally with `only`, `if_revision`, `dry_run`",
     ),
     (
         "/v1/state/apply",

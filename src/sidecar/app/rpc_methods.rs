@@ -25,10 +25,10 @@ pub(super) fn serve(changes: &Arc<Changes>, process: &mut Process) {
     let answers = Arc::new(Answers { changes: Arc::clone(changes), voter });
     let embedded = changes.store.as_ref().and_then(Store::embedded);
     let mut topics = vec![authz_dry_run::METHOD];
-    topics.extend(
-        changes.store.iter().flat_map(|_| [shared::STATUS_METHOD, shared::VOTE_METHOD, shared::CHECK_METHOD]),
-    );
-    topics.extend(embedded.iter().flat_map(|_| OF_LEADER.into_iter().chain([shared::RECOLLECTION_METHOD])));
+    topics.extend(changes.store.iter().flat_map(|_| {
+        [shared::STATUS_METHOD, shared::VOTE_METHOD, shared::CHECK_METHOD, shared::KEPT_METHOD]
+    }));
+    topics.extend(embedded.iter().flat_map(|_| OF_LEADER));
     for topic in topics {
         let (own, state) = (Arc::clone(&answers), Arc::clone(&changes.state));
         let answer = move |question| Arc::clone(&own).answer(topic, question);
@@ -55,7 +55,7 @@ impl Answers {
         let Changes { state, reload, registry, observations, .. } = &*self.changes;
         match topic {
             shared::STATUS_METHOD => shared::answer_status(state, &question).await,
-            shared::RECOLLECTION_METHOD => shared::answer_recollection(state, &question).await,
+            shared::KEPT_METHOD => shared::answer_kept(state, self.changes.store.as_ref(), &question).await,
             shared::VOTE_METHOD => self.voter.answer(question).await,
             shared::CHECK_METHOD => {
                 shared::answer_check(Arc::<Changes>::clone(&self.changes), &self.voter, question).await

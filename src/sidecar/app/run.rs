@@ -34,7 +34,6 @@ use outrigger_membership::{Handle, Membership};
 use outrigger_net::KeptSockets;
 use outrigger_process::{
     calls::MemberCalls,
-    records::SharedRecords,
     reload::ReloadHandle,
     state::{Process, ProcessState},
 };
@@ -120,8 +119,8 @@ async fn serve(
 ) -> Result<u8, RunError> {
     // First, so that a signal during the start does not kill the process half-way.
     let mut signals = Signals::listen().map_err(RunError::start("cannot listen to signals"))?;
-    let (first, has_copy) = shared::load_local_copy(file.base.bundle());
-    let (bundle, view) = file.bundle(&first);
+    let saved = shared::load_local_copy(file.base.bundle());
+    let (bundle, view) = file.bundle(&saved.records);
     let registry = Registry::new(bundle.telemetry.max_series_per_metric, workers(&bundle));
     registry.install_global();
     let (hash, drain) = (file.fingerprint.to_string(), Drain::default());
@@ -146,9 +145,8 @@ async fn serve(
     if let Some(identity) = &started.identity {
         file.take_name(&identity.mesh.material().leaf.info, &process.state);
     }
-    let shared = (first, has_copy);
     let kept = launch.prepare(&process.state, application.as_ref());
-    let starting = start(file, shared, log, access_log, (admin_sockets, kept), started, &mut process);
+    let starting = start(file, saved, log, access_log, (admin_sockets, kept), started, &mut process);
     let Serving { plane, reload, lifecycle, admin_open } = Box::pin(starting).await?;
     let stop = signals.until_shutdown_signal(&reload, &access_owner, &process.state);
     let application = Box::pin(lifecycle.serve(application, stop)).await;
@@ -168,11 +166,10 @@ struct Serving {
     admin_open: watch::Sender<bool>,
 }
 
-/// Starts everything that needs the certificates. `shared` has the last known shared configuration, and whether there
-/// is a local copy of it.
+/// Starts everything that needs the certificates. `shared` has the last known shared configuration.
 async fn start(
     file: LoadedFile,
-    shared: (Arc<SharedRecords>, bool),
+    shared: shared::Saved,
     log: Arc<LogHandle>,
     access_log: AccessLog,
     (admin_sockets, kept): (AdminSockets, Arc<KeptSockets>),
@@ -219,7 +216,7 @@ async fn start(
         metrics: init_config_metrics(&file, &bundle, &registry),
         shared_metrics: SharedMetrics::resolve(&registry),
         file,
-        shared: Arc::clone(&shared.0),
+        shared: Arc::clone(&shared.records),
         tcp,
         logged_rejections: HashSet::new(),
     };
@@ -230,7 +227,7 @@ async fn start(
         cell: Arc::clone(&cell),
         mesh: link,
         store: store.clone(),
-        has_saved_rules: shared.1,
+        has_saved_rules: shared.exists,
         kept,
     });
     let observations = Arc::default();
@@ -377,7 +374,7 @@ fn start_plane(
 /// Starts the tasks that follow the shared configuration in `store`, and that advance canaries and rollouts.
 fn follow_store(
     store: Store,
-    shared: (Arc<SharedRecords>, bool),
+    shared: shared::Saved,
     reload: &ReloadHandle,
     observations: &Arc<Observations>,
     mesh: Option<Handle>,

@@ -10,9 +10,10 @@ use http::StatusCode;
 use tokio::sync::watch;
 
 use crate::{
-    backend::{EntryWarnings, MinuteCounts, Recollection, SharedBackend, SidecarsQuery, Silence, VoteResult},
+    backend::{EntryWarnings, MinuteCounts, SharedBackend, SidecarsQuery, Silence, Testimony, VoteResult},
     http::state::rollout::ended_by_write,
     leader::{Observations, health, touched::TrafficSurvey},
+    ownership::OWNERSHIP_RULES,
     route_list,
     shared::{self, AskedMember, Voter},
 };
@@ -22,8 +23,8 @@ use outrigger_config::{Findings, Record, RecordKind, Style};
 use outrigger_membership::{self as membership, MembershipView};
 use outrigger_process::{calls::MemberCalls, reload::ReloadHandle, state::ProcessState};
 use outrigger_snapshot::SnapshotCell;
-use outrigger_store::Store;
-use outrigger_store_core::key::Revision;
+use outrigger_store::{Store, Subject};
+use outrigger_store_core::{key::Revision, stamps::Stamp};
 use outrigger_telemetry::metrics::Registry;
 use outrigger_types::{CollectMap as _, Tags, UnknownNames};
 
@@ -226,8 +227,14 @@ impl SharedBackend for Changes {
         })
     }
 
-    fn before_restore(self: Arc<Self>) -> ReportFuture<Option<Recollection>> {
-        Box::pin(async move { shared::recollect(&self.state, &self.calls, self.store.as_ref()).await })
+    fn subject_of(&self, key: &str, text: &[u8]) -> Subject {
+        (OWNERSHIP_RULES.classify)(key, text).subject
+    }
+
+    fn kept_by_members(self: Arc<Self>, head: Stamp) -> ReportFuture<Testimony> {
+        Box::pin(async move {
+            Ok(shared::collect_kept(&self.state, &self.calls, self.store.as_ref(), head).await)
+        })
     }
 
     fn canary_progress(self: Arc<Self>) -> ReportFuture<BTreeMap<String, StepProgress>> {

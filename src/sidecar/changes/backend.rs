@@ -10,10 +10,14 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use outrigger_admin::ReportFuture;
-use outrigger_api::shared::{BeforeRestore, Poll, RequestFilter, SidecarList, SidecarTraffic, StepProgress};
+use outrigger_api::shared::{Poll, RequestFilter, SidecarList, SidecarTraffic, StepProgress};
 use outrigger_api::sidecar::ConfigFindings;
-use outrigger_store::Store;
-use outrigger_store_core::key::Revision;
+use outrigger_membership::Facts;
+use outrigger_store::{Store, Subject};
+use outrigger_store_core::{
+    key::Revision,
+    stamps::{Stamp, review::Report},
+};
 use outrigger_types::{RecordKind, Tags, UnknownNames};
 
 /// Validates shared entries, and asks other sidecars about them. "This sidecar" is the one that the command has asked.
@@ -55,10 +59,12 @@ pub trait SharedBackend: Send + Sync + 'static {
     ) -> ReportFuture<Poll>;
     /// Whether two texts of the entry `key` have the same meaning, regardless of their formatting.
     fn is_equivalent(&self, key: &str, one: &Bytes, other: &Bytes) -> bool;
+    /// The services whose sidecars may write the entry `key` with this text.
+    fn subject_of(&self, key: &str, text: &[u8]) -> Subject;
     /// Status of the shared configuration on all sidecars.
     fn sidecars(self: Arc<Self>, query: SidecarsQuery) -> ReportFuture<SidecarList>;
-    /// What the members knew before the store was last restored; `None` if nobody has kept anything.
-    fn before_restore(self: Arc<Self>) -> ReportFuture<Option<Recollection>>;
+    /// What the members keep beyond the store, whose newest record has the stamp `head`.
+    fn kept_by_members(self: Arc<Self>, head: Stamp) -> ReportFuture<Testimony>;
     /// Progress of canaries, by service, and of rollouts, by key, from the leader of the store.
     fn canary_progress(self: Arc<Self>) -> ReportFuture<BTreeMap<String, StepProgress>>;
     /// Tags of the instances of `service` that can take requests, as far as this sidecar knows.
@@ -89,17 +95,28 @@ pub struct SidecarsQuery {
     pub is_for_change: bool,
 }
 
-/// The newest shared configuration that a member had before a restore, without canaries.
+/// The result of [`SharedBackend::kept_by_members`].
 #[derive(Clone, Debug, Default)]
-pub struct Recollection {
-    /// Its revision in the lost store.
-    pub revision: Revision,
-    /// The texts by their keys.
-    pub entries: BTreeMap<String, String>,
-    /// Who had it, and who did not.
-    pub witnesses: BeforeRestore,
-    /// Set if it rests on the word of one service, against that of another.
-    pub doubt: Option<String>,
+pub struct Testimony {
+    /// Those that have answered, sorted by name.
+    pub witnesses: Vec<Witness>,
+    /// The names of the others.
+    pub unanswered: Vec<String>,
+}
+
+/// A sidecar that has told what it keeps.
+#[derive(Clone, Debug)]
+pub struct Witness {
+    /// Its name.
+    pub node: String,
+    /// Its service.
+    pub service: Arc<str>,
+    /// What it announces; `None` for this sidecar.
+    pub facts: Option<Arc<Facts>>,
+    /// Whether it is a pod.
+    pub is_pod: bool,
+    /// What it has told.
+    pub report: Arc<Report>,
 }
 
 /// The result of [`SharedBackend::check_all_shared`].

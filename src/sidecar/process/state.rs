@@ -18,7 +18,7 @@ use outrigger_identity::{Validity, ca::Deadline, edge::EdgeTls};
 use outrigger_journal::Journal;
 use outrigger_rt::{Drain, DrainWatch, Phase, Spawner, Tasks, clock};
 use outrigger_snapshot::{Clients, StartupGate, recent_requests::RecentRequests};
-use outrigger_store_core::key::Revision;
+use outrigger_store_core::{key::Revision, stamps::memory::Memory};
 use outrigger_telemetry::metrics::Registry;
 use outrigger_types::Mono;
 
@@ -149,6 +149,8 @@ pub struct Running {
     pub deadlines: Arc<[Deadline]>,
     /// The shared configuration.
     pub shared: Arc<SharedView>,
+    /// What the sidecar remembers of the store's past, and which entries it keeps against the store.
+    pub memory: Arc<Memory>,
     /// The latest changes that concern this sidecar, the newest first.
     pub changes: Arc<[Change]>,
 }
@@ -272,6 +274,7 @@ impl ProcessState {
             issuer_roots: Arc::default(),
             deadlines: Arc::default(),
             shared: Arc::new(shared),
+            memory: Arc::default(),
             changes: Arc::default(),
         };
         Self {

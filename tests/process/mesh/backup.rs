@@ -150,16 +150,18 @@ async fn a_disk_with_its_files_gets_only_the_store_and_another_machine_saves_onl
 }
 
 #[tokio::test]
-async fn members_follow_each_restore_of_the_same_backup() {
+async fn members_follow_each_restore_of_the_same_backup_and_keep_their_rules() {
     let safe = Directory::new();
     let mut server = Machine::init("server", &[]).await;
     let mut member = server.admit(&["api"], "api-1", &[]).await;
     deny(&server, "saved", &member, &["saved"]).await;
     wait_until_remembered(&server, &member).await;
     let backup = save(&server, &safe, "backup").await;
+    let mut denied = vec!["saved"];
     for (caller, expected_epoch) in [("first", 1), ("second", 2), ("third", 3)] {
         restore_on_empty_disk(&mut server, &backup).await;
-        deny(&server, caller, &member, &["saved", caller]).await;
+        denied.push(caller);
+        deny(&server, caller, &member, &denied).await;
         // The member uses an epoch at once, but reports it only when that is on its disk.
         let has_epoch = async || (epoch(&member).await == expected_epoch).then_some(());
         eventually(&format!("the member reports epoch {expected_epoch}"), has_epoch).await;
@@ -171,7 +173,8 @@ async fn members_follow_each_restore_of_the_same_backup() {
     insist(&server, &["kv", "put", "colour", "red"]).await;
     assert_eq!(epoch(&server).await, 1);
     member.launch().await;
-    deny(&server, "fourth", &member, &["saved", "fourth"]).await;
+    denied.push("fourth");
+    deny(&server, "fourth", &member, &denied).await;
 }
 
 #[tokio::test]

@@ -1,8 +1,8 @@
-//! The exit code of commands that change access, and what an operator sees after a restore.
+//! The exit code of commands that change access.
 
 use std::fs;
 
-use crate::support::{eventually, machine::Machine, sidecar::Directory};
+use crate::support::{eventually, machine::Machine};
 
 /// A server, and a member of `shop`. Nothing listens for its application.
 async fn mesh() -> (Machine, Machine) {
@@ -21,12 +21,6 @@ async fn fails_to_enforce(server: &Machine, command: &[&str], why: &str) {
     let outcome = server.run(command).await;
     let named = format!("not enforced by: shop-1: {why}");
     assert!(outcome.code == 8 && outcome.text.contains(&named), "{command:?}: {outcome:?}");
-}
-
-async fn rules(machine: &Machine) -> Vec<String> {
-    let items = machine.json("/v1/intentions").await["items"].take();
-    let rule = |item: &serde_json::Value| format!("{} {}", item["action"], item["source"]).replace('"', "");
-    items.as_array().into_iter().flatten().map(rule).collect()
 }
 
 #[tokio::test]
@@ -98,83 +92,4 @@ async fn a_list_of_hosts_is_not_reported_as_enforced_without_capture() {
     fails_to_enforce(&server, &set, "it has no capture").await;
     assert!(server.succeed(&["state", "sidecars"]).await.contains("shop-1 it has no capture"));
     server.succeed(&["policies", "set", "shop", "egress.mode=audit", "--force"]).await;
-}
-
-#[tokio::test]
-#[ignore = "full level: takes seconds with a store, and those tests take turns"]
-async fn one_command_takes_over_what_members_knew_beyond_a_backup() {
-    let (mut server, mut shop) = mesh().await;
-    let mut stale = server.admit(&["shop"], "shop-2", &["--app", "127.0.0.1:9"]).await;
-    insist(&server, &["intentions", "allow", "removed-earlier", "--to", "shop", "--force"]).await;
-    stale.stop("TERM").await;
-    insist(&server, &["intentions", "allow", "removed", "--to", "shop"]).await;
-    insist(&server, &["intentions", "rm", "removed-earlier/shop"]).await;
-    let revert = ["state", "revert", "before-restore"];
-    assert_eq!(server.run(&revert).await.code, 5);
-    let safe = Directory::new();
-    let backup = safe.0.join("backup").display().to_string();
-    server.save_backup(&backup).await;
-    for change in
-        [&["deny", "web", "--to", "shop"][..], &["rm", "removed/shop"], &["allow", "twice", "--to", "shop"]]
-    {
-        server.succeed(&[&["intentions"], change].concat()).await;
-    }
-    shop.stop("TERM").await;
-    server.stop("KILL").await;
-    fs::remove_dir_all(server.path("")).unwrap();
-    assert!(server.succeed_restoring(&backup, &[]).await.contains("before-restore"));
-    server.launch().await;
-
-    // A member that was behind the backup brings back nothing that was removed before it.
-    stale.launch().await;
-    eventually("shop-2 has the backup", async || {
-        (rules(&stale).await == ["allow removed", "allow web"]).then_some(())
-    })
-    .await;
-    assert!(insist(&server, &revert).await.contains("nothing to do"));
-    // It then reads the restored entries before it has saved the new epoch.
-    shop.slow_down_disk();
-    shop.launch().await;
-    insist(&server, &["intentions", "deny", "twice", "--to", "shop"]).await;
-    let shown = eventually("shop-1 tells what it knew", async || {
-        Some(server.run(&[&revert[..], &["--dry-run"]].concat()).await)
-            .filter(|shown| shown.text.contains("known to: shop-1"))
-    })
-    .await;
-    for part in [
-        "changed intentions/web/shop",
-        "removed intentions/removed/shop",
-        "left alone: intentions/twice/shop",
-    ] {
-        assert!(shown.text.contains(part), "{shown:?}");
-    }
-    insist(&server, &revert).await;
-    assert_eq!(rules(&shop).await, ["deny twice", "deny web"]);
-    assert!(server.succeed(&revert).await.contains("nothing to do"));
-}
-
-#[tokio::test]
-#[ignore = "full level: takes seconds with a store, and those tests take turns"]
-async fn a_member_tells_what_it_knew_before_it_has_noticed_the_restore() {
-    let (mut server, mut shop) = mesh().await;
-    let safe = Directory::new();
-    let backup = safe.0.join("backup").display().to_string();
-    server.save_backup(&backup).await;
-    server.succeed(&["intentions", "deny", "web", "--to", "shop"]).await;
-    shop.stop("TERM").await;
-    server.stop("TERM").await;
-    server.succeed_restoring(&backup, &["--accept-data-loss"]).await;
-    server.start().await;
-    // Without this file, it takes seconds to learn the epoch.
-    fs::remove_file(shop.path("mesh/founding")).unwrap();
-    shop.launch().await;
-    let is_listed = async || server.run(&["state", "sidecars"]).await.text.contains("shop-1").then_some(());
-    eventually("the server hears of shop-1", is_listed).await;
-    // Exit code 1 says that it could not ask yet.
-    let answered = async || {
-        Some(server.run(&["state", "revert", "before-restore"]).await).filter(|outcome| outcome.code != 1)
-    };
-    let outcome = eventually("shop-1 answers", answered).await;
-    assert!(outcome.text.contains("changed intentions/web/shop"), "{outcome:?}");
-    assert_eq!(rules(&server).await, ["deny web"]);
 }

@@ -18,6 +18,7 @@ mod idempotency;
 mod idempotency_scope;
 mod lifecycle;
 mod local_users;
+mod lost_changes;
 mod named_limits;
 mod observability;
 mod outputs;

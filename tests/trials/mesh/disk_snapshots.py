@@ -263,7 +263,7 @@ def first_server(run: Run, _: int) -> None:
 
 
 def unnoticed(run: Run, _: int) -> None:
-    """The third server has not heard of the second since the snapshot. A write is lost then, but the servers agree again."""
+    """The third server has not heard of the second since the snapshot. A write is lost then, `status` says so, and the servers agree again."""
     cluster, own, key = run.cluster, run.own, f"{run.name}/own"
     old = cluster.leader()
     server, behind = cluster.followers(old)
@@ -285,6 +285,7 @@ def unnoticed(run: Run, _: int) -> None:
     own.use(old)
     cluster.until(lambda: list(old.store_directory.glob("raft.redb.epoch-*")), f"{old} keeps its log as a file", VOTE_SECONDS)
     cluster.until(lambda: (own.get(key, "eventual") or [None])[0] == "later", "  and gets that of the others", VOTE_SECONDS)
+    cluster.until(lambda: "store-writes-lost" in old.conditions(), "  and names the loss", VOTE_SECONDS)
     cluster.until_voters(cluster.api)
 
 

@@ -174,8 +174,10 @@ def check_restore(world: World, followed: Callable[[], list[dict[str, Any]]]) ->
     world.run("grace", first := world.servers[0], "raft", "snapshot", "restore", world.folder / "backup", "--accept-data-loss",
               "--recovery-key", world.folder / "recovery.key")
     world.started(first)
-    wait_for(lambda: followed()[-1].get("action") == "restored", "the collector gets the restore", PATIENCE_SECONDS)
-    check(not differences(world.history(), [("store", "restored", "operator/grace")]), "which starts a new history", world.history())
+    wait_for(lambda: any(item.get("action") == "restored" for item in followed()), "the collector gets the restore", PATIENCE_SECONDS)
+    # The member writes back what was changed for its service after the backup.
+    history = [item for item in world.history() if not item["author"].startswith("hand-back")]
+    check(not differences(history, [("store", "restored", "operator/grace")]), "which starts a new history", world.history())
     check("may be missing" in (world.folder / "warnings").read_text(), "the collector is told of the gap")
 
 

@@ -112,5 +112,7 @@ def restore(operator: Operator) -> None:
         # A request that its caller gave up may have arrived after the snapshot all the same.
         for payments in operator.customers.payments.values():
             payments[:] = [payment for payment in payments if not payment.runs or id(payment) in have_run]
+    # Otherwise the members keep the later route.
+    operator.insist("state", "revert", "restored", "--force", "--wait", "0s", at=first)
     operator.journal.verify(Promise.RESTORED, has_edition(operator, "pay", saved), f"routes/pay is not {saved}")
     until_served(operator, Promise.RESTORED, "pay", saved)

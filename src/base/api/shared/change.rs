@@ -54,12 +54,15 @@ pub struct AppliedFiles {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RevertRequest {
-    /// The revision to revert to; required without `before_restore`.
+    /// The revision to revert to; required without `before_restore` or `restored`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
-    /// Takes over the changes that members knew beyond the backup when the store was last restored.
+    /// Takes over the changes that the store has lost, and that members have kept.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub before_restore: bool,
+    /// Accepts the state that a restore has left: undoes what has come back since, and makes all members give up what they keep.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restored: bool,
     /// Keys, or prefixes that end with a slash; empty for all entries.
     #[serde(default)]
     pub only: Vec<String>,
@@ -110,7 +113,7 @@ pub struct SharedChange {
     /// The rollout that brings the change to the sidecars.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutStart>,
-    /// Who has told the entries, in a revert with `before_restore`.
+    /// What the members have told, in a revert with `before_restore` or `restored`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub before_restore: Option<BeforeRestore>,
 }
@@ -120,14 +123,16 @@ pub struct SharedChange {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct BeforeRestore {
-    /// The members that had the newest state.
+    /// The members that have kept the newest version of an entry.
     pub known_by: Vec<String>,
-    /// The members that had another one.
+    /// The members that have kept an older one.
     pub differing: Vec<String>,
     /// The members that are away, did not respond, or run an older release.
     pub unanswered: Vec<String>,
     /// The keys that are left alone, because they were changed since the restore.
     pub changed_since: Vec<String>,
+    /// With `restored`: the keys of the entries that members keep, and give up.
+    pub given_up: Vec<String>,
 }
 
 impl Document for SharedChange {

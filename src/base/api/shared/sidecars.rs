@@ -32,7 +32,8 @@ pub struct SidecarStanding {
     pub node: String,
     /// Its service.
     pub service: String,
-    /// `current`, `behind`, `silent` (no response), `untold` (an older release) or `no_store`. For one entry also `applied`,
+    /// `current`, `behind`, `differs` (it keeps entries that the store has lost), `silent` (no response), `untold` (an older
+    /// release) or `no_store`. For one entry also `applied`,
     /// `elsewhere` (meant for other sidecars), `quarantined` (ignored by this sidecar) or `absent`.
     pub state: String,
     /// The revision that it applies, if it responded.

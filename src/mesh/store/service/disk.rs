@@ -253,7 +253,13 @@ impl DiskManager {
             biased;
             error = files.alarm.raised() => DiskUnavailable::from(error),
             problem = bootstrap_failure => problem,
-            () = fork => DiskUnavailable::forked(fence.replica()),
+            () = fork => {
+                // An only voter is itself the one that went back.
+                if node.as_ref().is_some_and(|node| node.status().voters.len() > 1) {
+                    self.store.note_loss();
+                }
+                DiskUnavailable::forked(fence.replica())
+            }
             problem = self.wait_for_replica_failure() => problem,
         };
         // Report the failure before cleaning up.

@@ -130,8 +130,15 @@ impl SharedBackend for Fake {
         })
     }
 
-    fn before_restore(self: Arc<Self>) -> ReportFuture<Option<crate::backend::Recollection>> {
-        Box::pin(async { Ok(None) })
+    fn subject_of(&self, _: &str, _: &[u8]) -> outrigger_store::Subject {
+        outrigger_store::Subject::MultipleServices
+    }
+
+    fn kept_by_members(
+        self: Arc<Self>,
+        _: outrigger_store_core::stamps::Stamp,
+    ) -> ReportFuture<crate::backend::Testimony> {
+        Box::pin(async { Ok(crate::backend::Testimony::default()) })
     }
 
     fn canary_progress(self: Arc<Self>) -> ReportFuture<BTreeMap<String, StepProgress>> {

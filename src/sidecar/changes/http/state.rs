@@ -1,8 +1,8 @@
 //! History of shared configuration: its state at a revision, the changes since with their authors, and reverts in one
 //! transaction. `documents` builds the responses.
 
+mod after_loss;
 mod apply;
-mod before_restore;
 mod bundle;
 mod documents;
 pub(super) mod entry;

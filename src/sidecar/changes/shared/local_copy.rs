@@ -1,12 +1,17 @@
-//! Local copy of the shared configuration in the data directory, for a start without a quorum. When the store is
-//! restored, the last copy from before that is set aside; `recollection` hands it out.
+//! Local copy of the shared configuration in the data directory, for a start without a quorum.
+//!
+//! **The invariant:** a sidecar never starts to serve callers with a copy whose access rules it has since replaced. If the copy cannot
+//! be written, it is renamed, which takes no space. Its new name says which change the store must have before callers are served.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     fs::{self, File},
     io::{self, Read as _},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use bytes::Bytes;
@@ -17,17 +22,33 @@ use outrigger_config::{
     CLUSTER_FACTOR, Config, MAX_RECORD_BYTES, MAX_RECORDS, Record, RecordKind, Succession,
 };
 use outrigger_process::records::{SharedRecords, StoredRecord};
-use outrigger_rt::{DrainWatch, Phase, files::replace_private};
-use outrigger_store::Store;
-use outrigger_store_core::key::Revision;
+use outrigger_rt::{
+    DrainWatch, Phase,
+    files::{parent, remove_if_exists, replace_private},
+    unsaved,
+};
+use outrigger_store_core::{
+    key::Revision,
+    stamps::{Stamp, memory::Memory, review::Version},
+};
 
-/// The latest applied records; `None` before there are any.
-pub(super) type LatestRecords = watch::Receiver<Option<Arc<SharedRecords>>>;
+/// What a sidecar saves of the shared configuration. Cheap to clone.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Saved {
+    /// The entries, without the changes of running rollouts.
+    pub records: Arc<SharedRecords>,
+    pub(super) memory: Arc<Memory>,
+    /// `false` for the empty value of a sidecar that starts without a copy.
+    pub exists: bool,
+}
 
 /// Version of the file format. Files with another version are ignored.
 const FORMAT: u32 = 1;
 const FILE_NAME: &str = "shared.json";
-const BEFORE_RESTORE: &str = "shared.before-restore.json";
+/// The name of a copy that could not be replaced. A stamp follows, in decimal digits.
+const OUTDATED_PREFIX: &str = "shared.outdated-";
+/// The copy that release 0.6 has set aside after a restore.
+const SET_ASIDE: &str = "shared.before-restore.json";
 /// Largest file that is read: each byte of the records may be escaped as six.
 const MAX_FILE_SIZE: u64 = (64 + 6 * CLUSTER_FACTOR as u64) * MAX_RECORD_BYTES as u64;
 
@@ -37,30 +58,16 @@ struct LocalCopy {
     revision: Revision,
     records: Vec<CopyRecord>,
     #[serde(default)]
+    memory: Option<Arc<Memory>>,
+    /// What release 0.6 has written in place of the memory.
+    #[serde(default, skip_serializing)]
     origin: Origin,
 }
 
-/// Where a copy comes from.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Default, Deserialize)]
 struct Origin {
     /// The ID of the store, with its epoch.
     store: Option<u64>,
-    /// The number of records, and the revision of the newest.
-    summary: (usize, Revision),
-    /// Whether the records are still the first ones after a restore. A second restore then keeps what the first has set aside.
-    is_as_restored: bool,
-}
-
-impl Origin {
-    /// Whether the copy is from another epoch than `store`.
-    fn is_before(self, store: Option<u64>) -> bool {
-        self.store.zip(store).is_some_and(|(old, new)| old != new)
-    }
-
-    /// Whether the first copy of `store` sets this one aside.
-    fn is_kept_for(self, store: Option<u64>) -> bool {
-        self.is_before(store) && !self.is_as_restored
-    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -78,22 +85,56 @@ pub(super) fn path(bundle: &Config) -> Option<PathBuf> {
 }
 
 /// Reads the copy; `None` if there is none, or if it is invalid. Blocks.
-pub(super) fn read(path: &Path) -> Option<SharedRecords> {
-    read_file(path).map(decode)
-}
+pub(super) fn read(path: &Path) -> Option<Saved> {
+    let (copy, proof) = match outdated_copy(path) {
+        Some((outdated, proof)) if !path.exists() => (read_file(&outdated)?, Some(proof)),
+        Some(_) | None => (read_file(path)?, None),
+    };
 
-/// Reads the copy from before the restore that has led to `store`, whether or not it is set aside yet. Blocks.
-pub(super) fn read_before_restore(path: &Path, store: Option<u64>) -> Option<SharedRecords> {
-    // In this order, because `write` sets a copy aside before it replaces it.
-    let current = read_file(path).filter(|copy| copy.origin.is_kept_for(store));
-    current.or_else(|| read_file(&path.with_file_name(BEFORE_RESTORE))).map(decode)
-}
+    let LocalCopy { revision, records, memory, origin, .. } = copy;
+    let mut memory = memory.unwrap_or_else(|| Arc::new(Memory::without_stamps(origin.store, revision)));
+    if let Some(proof) = proof {
+        tracing::warn!(
+            "the last change of the access rules could not be saved; callers wait until the store shows it"
+        );
+        Arc::make_mut(&mut memory).await_proof(proof);
+    }
 
-fn decode(LocalCopy { revision, records, .. }: LocalCopy) -> SharedRecords {
     let record = |CopyRecord { key, value, revision }| {
         Some(StoredRecord { record: Record::from_key(&key, Bytes::from(value))?, revision })
     };
-    SharedRecords { revision, items: records.into_iter().filter_map(record).collect() }
+    let records = SharedRecords { revision, items: records.into_iter().filter_map(record).collect() };
+    Some(Saved { records: Arc::new(records), memory, exists: true })
+}
+
+/// Returns the entries in which a copy that release 0.6 has set aside differs from the copy at `path`. Blocks.
+pub(super) fn set_aside(path: &Path) -> BTreeMap<String, Version> {
+    let Some(aside) = read_file(&path.with_file_name(SET_ASIDE)) else { return BTreeMap::new() };
+    let texts = |records: Vec<CopyRecord>| -> BTreeMap<String, Arc<str>> {
+        // Canaries have moved on since.
+        let lasting =
+            records.into_iter().filter(|record| !record.key.starts_with(RecordKind::Canary.prefix()));
+        lasting.map(|record| (record.key, record.value.into())).collect()
+    };
+    let before = texts(aside.records);
+    let now = texts(read_file(path).map(|copy| copy.records).unwrap_or_default());
+
+    let differing = before.keys().chain(now.keys()).filter(|key| before.get(*key) != now.get(*key));
+    let version = |key: &String| Version {
+        // Before all changes that have a stamp.
+        stamp: Stamp::default().just_after(),
+        text: before.get(key).cloned(),
+        unstamped_at: Some(aside.revision),
+    };
+    differing.map(|key| (key.clone(), version(key))).collect()
+}
+
+/// Returns the outdated copy beside `path`, and the stamp in its name. Blocks.
+fn outdated_copy(path: &Path) -> Option<(PathBuf, Stamp)> {
+    fs::read_dir(parent(path)).ok()?.flatten().find_map(|file| {
+        let stamp = file.file_name().to_str()?.strip_prefix(OUTDATED_PREFIX)?.parse().ok()?;
+        Some((file.path(), Stamp(stamp)))
+    })
 }
 
 fn read_file(path: &Path) -> Option<LocalCopy> {
@@ -117,7 +158,7 @@ fn read_file(path: &Path) -> Option<LocalCopy> {
 /// Content of the file at a sidecar of `service`. Records over the limits or that are not UTF-8 are omitted, because they
 /// would not be applied either. Canaries and the deny rules for this service are always included, and no number of
 /// records for other services displaces one for this.
-fn encode(records: &SharedRecords, service: &str, origin: Origin) -> serde_json::Result<Vec<u8>> {
+fn encode(Saved { records, memory, .. }: &Saved, service: &str) -> serde_json::Result<Vec<u8>> {
     let succession = Succession::of(records.items.iter().map(|stored| &stored.record));
     let mut items: Vec<&StoredRecord> = records.items.iter().collect();
     // Like sidecars, leave out the largest policies.
@@ -146,50 +187,24 @@ fn encode(records: &SharedRecords, service: &str, origin: Origin) -> serde_json:
         format: FORMAT,
         revision: records.revision,
         records: copy_records,
-        origin,
+        memory: Some(Arc::clone(memory)),
+        origin: Origin::default(),
     })
 }
 
 /// The limit counts names, while the file contains keys.
 const MAX_FILE_KEYS: usize = MAX_RECORDS * "ratelimits/".len();
 
-/// Replaces the copy at `path` by `records` of `store`. `before` is the origin of that copy, if it is known. Blocks.
-fn write(
-    path: &Path,
-    (records, service): (&SharedRecords, &str),
-    store: Option<u64>,
-    before: Option<Origin>,
-) -> io::Result<Origin> {
-    let before = before.or_else(|| Some(read_file(path)?.origin)).unwrap_or_default();
-    let summary =
-        (records.items.len(), records.items.iter().map(|one| one.revision).max().unwrap_or_default());
-    if before.is_kept_for(store) {
-        // A link, so that a crash leaves a copy to start from.
-        let aside = path.with_file_name(BEFORE_RESTORE);
-        let _ = fs::remove_file(&aside);
-        if let Err(error) = fs::hard_link(path, &aside).or_else(|_| fs::copy(path, &aside).map(drop)) {
-            tracing::error!(%error, "cannot keep the shared configuration from before the restore");
-        } else if summary != before.summary {
-            tracing::warn!(
-                "the store was restored, and has other shared entries; `outrigger state revert before-restore --dry-run` \
-                 shows those that it has lost"
-            );
-        }
-    }
-    let is_as_restored = before.is_before(store) || (before.is_as_restored && summary == before.summary);
-    let origin = Origin { store: store.or(before.store), summary, is_as_restored };
-    replace_private(path, &encode(records, service, origin)?)?;
-    Ok(origin)
-}
-
-/// Writes the latest records of `store` whenever they change, until shutdown.
+/// Writes the latest entries whenever they change, until shutdown. `on_disk` is what the sidecar has started with.
 pub(super) async fn run(
     path: PathBuf,
     service: Arc<str>,
-    (store, mut latest): (Store, LatestRecords),
+    mut on_disk: Saved,
+    mut latest: watch::Receiver<Option<Saved>>,
     mut drain: DrainWatch,
 ) {
-    let (mut is_logged, mut origin) = (false, None);
+    // The last content that has failed, and whether a later attempt has written it.
+    let mut failed: Option<(Saved, Arc<AtomicBool>)> = None;
     loop {
         tokio::select! {
             // The last change before a stop is saved, too.
@@ -197,24 +212,80 @@ pub(super) async fn run(
             changed = latest.changed() => if changed.is_err() { return },
             () = drain.reached(Phase::Stopped) => return,
         }
-        let Some(records) = latest.borrow_and_update().clone() else { continue };
-        let (target, service, id) = (path.clone(), Arc::clone(&service), store.asked_id());
-        let write = move || write(&target, (&records, &service), id, origin);
-        let result =
-            outrigger_rt::spawn_blocking(write).await.map_err(io::Error::other).and_then(|result| result);
-        match result {
-            Ok(written) => (is_logged, origin) = (false, Some(written)),
-            // The error is the same as for the last change and already logged.
-            Err(_) if is_logged => {}
+        let Some(new) = latest.borrow_and_update().clone() else { continue };
+        if let Some((retried, _)) = failed.take_if(|(_, is_written)| is_written.load(Relaxed)) {
+            on_disk = retried;
+        }
+
+        let is_written = Arc::new(AtomicBool::new(false));
+        let write = Write {
+            path: path.clone(),
+            service: Arc::clone(&service),
+            old: on_disk.clone(),
+            new: new.clone(),
+            is_written: Arc::clone(&is_written),
+        };
+        match outrigger_rt::spawn_blocking(move || write.save()).await.map_err(io::Error::other).flatten() {
+            Ok(()) => {
+                on_disk = new;
+                failed = None;
+            }
             Err(error) => {
-                tracing::error!(
-                    file = %path.display(), %error,
-                    "cannot write the local copy of the shared configuration; a start without a quorum would use an older one"
-                );
-                is_logged = true;
+                if failed.replace((new, is_written)).is_none() {
+                    let file = path.display();
+                    tracing::error!(%file, %error, "cannot write the local copy of the shared configuration; retrying");
+                }
             }
         }
     }
+}
+
+/// The replacement of the copy.
+struct Write {
+    path: PathBuf,
+    service: Arc<str>,
+    old: Saved,
+    new: Saved,
+    is_written: Arc<AtomicBool>,
+}
+
+impl Write {
+    /// Blocks. After an error, it is tried again until it works or a newer one is saved.
+    fn save(self) -> io::Result<()> {
+        let content = encode(&self.new, &self.service)?;
+        let path = self.path.clone();
+        unsaved::save_with(&path, move || {
+            if let Err(error) = replace_private(&self.path, &content) {
+                // A disk that is read-only refuses this, too. The first error is reported.
+                let _ = self.mark_as_outdated();
+                return Err(error);
+            }
+
+            self.is_written.store(true, Relaxed);
+            outdated_copy(&self.path).map_or(Ok(()), |(outdated, _)| remove_if_exists(&outdated))
+        })
+    }
+
+    fn mark_as_outdated(&self) -> io::Result<()> {
+        let old = match outdated_copy(&self.path) {
+            Some((outdated, _)) if !self.path.exists() => outdated,
+            // An old route or policy is no reason to turn callers away.
+            _ if rules(&self.old).eq(rules(&self.new)) => return Ok(()),
+            _ => self.path.clone(),
+        };
+
+        let proof = self.new.memory.proof_needed(&self.old.memory);
+        let new = self.path.with_file_name(format!("{OUTDATED_PREFIX}{}", proof.0));
+        if old != new {
+            fs::rename(old, new)?;
+            File::open(parent(&self.path))?.sync_all()?;
+        }
+        Ok(())
+    }
+}
+
+fn rules(saved: &Saved) -> impl Iterator<Item = &StoredRecord> {
+    saved.records.items.iter().filter(|stored| stored.record.kind == RecordKind::Intention)
 }
 
 #[cfg(test)]
@@ -232,33 +303,42 @@ mod tests {
         };
         let flood = (0..MAX_RECORDS).map(|at| limit(format!("a{at}"), "web"));
         let items = flood.chain([limit("z".to_owned(), "shop")]).collect();
-        let text =
-            encode(&SharedRecords { revision: Revision(1), items }, "shop", Origin::default()).unwrap();
+        let records = Arc::new(SharedRecords { revision: Revision(1), items });
+        let text = encode(&Saved { records, ..Saved::default() }, "shop").unwrap();
         let copy: LocalCopy = serde_json::from_slice(&text).unwrap();
         assert_eq!(copy.records.last().unwrap().key, "ratelimits/z");
     }
 
     #[test]
-    fn a_restore_sets_the_copy_aside_and_a_second_one_replaces_that_only_after_a_change() {
-        let directory = std::env::temp_dir().join(format!("outrigger-aside-{}", std::process::id()));
+    fn a_copy_that_lacks_a_change_of_rules_admits_no_callers_until_it_is_replaced() {
+        let directory = std::env::temp_dir().join(format!("outrigger-outdated-{}", std::process::id()));
         fs::create_dir_all(&directory).unwrap();
-        let aside_after = |store, revision| {
-            let record = Record::new(RecordKind::Route, "a".into(), "service: api".into());
-            let revision = Revision(revision);
-            let records = SharedRecords { revision, items: vec![StoredRecord { record, revision }] };
-            let told = || read_before_restore(&directory.join(FILE_NAME), store);
-            let early = told();
-            write(&directory.join(FILE_NAME), (&records, "shop"), store, None).unwrap();
-            let aside = read(&directory.join(BEFORE_RESTORE));
-            assert!(early == aside && told() == aside, "the answer must not depend on when it is asked");
-            aside.map(|aside| aside.revision.0)
+        let path = directory.join(FILE_NAME);
+        let with = |kind| {
+            let record =
+                StoredRecord { record: Record::new(kind, "a".into(), "{}".into()), revision: Revision(1) };
+            let records = Arc::new(SharedRecords { revision: Revision(1), items: vec![record] });
+            Saved { records, memory: Arc::default(), exists: true }
         };
-        assert_eq!([aside_after(Some(1), 5), aside_after(None, 8), aside_after(Some(1), 9)], [None; 3]);
-        assert_eq!(
-            [aside_after(Some(2), 5), aside_after(Some(3), 3), aside_after(Some(3), 70)],
-            [Some(9); 3]
-        );
-        assert_eq!(aside_after(Some(4), 5), Some(70));
+        let write = |kind| Write {
+            path: path.clone(),
+            service: "shop".into(),
+            old: with(RecordKind::Route),
+            new: with(kind),
+            is_written: Arc::default(),
+        };
+        write(RecordKind::Route).save().unwrap();
+
+        write(RecordKind::Policy).mark_as_outdated().unwrap();
+        assert_eq!(read(&path), Some(with(RecordKind::Route)));
+
+        write(RecordKind::Intention).mark_as_outdated().unwrap();
+        let outdated = read(&path).unwrap();
+        assert!(outdated.memory.awaits_proof() && outdated.records == with(RecordKind::Route).records);
+
+        write(RecordKind::Intention).save().unwrap();
+        assert_eq!(read(&path), Some(with(RecordKind::Intention)));
+        assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
         fs::remove_dir_all(directory).unwrap();
     }
 }

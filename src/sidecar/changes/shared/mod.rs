@@ -1,18 +1,20 @@
 //! Shared configuration: routes, authorization rules, policies of services and rate limits that are written into the
 //! store and applied by all sidecars, over their configuration file. `store_to_workers` reads the store, `local_copy`
 //! has the local copy, `view` shows the result. `config` merges the records with the file, and the reloader applies
-//! them.
+//! them. If the store goes back in time, `loss_check` notices it, `hand_back` returns what this sidecar has kept, and `witnesses`
+//! tells an operator about the rest.
 
 mod asked_member;
 mod client_admission;
+mod hand_back;
 mod hidden;
 mod limit_effect;
 mod local_copy;
+mod loss_check;
 mod neighbours;
 mod no_effect;
 mod older_release;
 mod recent_changes;
-mod recollection;
 pub(crate) mod rollouts;
 mod route_effect;
 mod rule_effect;
@@ -24,6 +26,7 @@ pub(crate) mod verdict;
 mod view;
 mod vote;
 mod vote_queue;
+mod witnesses;
 
 use std::sync::Arc;
 
@@ -31,40 +34,43 @@ use tokio::sync::watch;
 
 pub use self::{
     asked_member::{AskedMember, CHECK_METHOD, answer as answer_check},
+    local_copy::Saved,
     neighbours::{instances, known_services},
-    recollection::{RECOLLECTION_METHOD, answer as answer_recollection, recollect},
     sidecar_status::{STATUS_METHOD, answer as answer_status, query_all as query_sidecars},
     view::{applied_entry, intentions, list_status, policies, rate_limits, routes_elsewhere},
     vote::{VOTE_METHOD, Voter, shutting_down},
+    witnesses::{KEPT_METHOD, answer as answer_kept, collect as collect_kept},
 };
 use self::{client_admission::SavedRules, store_to_workers::Follower};
 use outrigger_config::Config;
-use outrigger_process::{records::SharedRecords, reload::ReloadHandle, state::Process};
+use outrigger_process::{reload::ReloadHandle, state::Process};
 use outrigger_rt::Phase;
 use outrigger_store::Store;
 use outrigger_telemetry::metrics::SharedMetrics;
 
-/// Reads the local copy of the shared configuration. Returns it, or an empty one, and whether there was a copy. Blocks.
-pub fn load_local_copy(bundle: &Config) -> (Arc<SharedRecords>, bool) {
-    let copy = local_copy::path(bundle).and_then(|path| local_copy::read(&path));
-    (Arc::new(copy.clone().unwrap_or_default()), copy.is_some())
+/// Reads the local copy of the shared configuration, or returns an empty one. Blocks.
+pub fn load_local_copy(bundle: &Config) -> Saved {
+    local_copy::path(bundle).and_then(|path| local_copy::read(&path)).unwrap_or_default()
 }
 
 /// Starts the tasks that follow `store` and pass its records to the reloader, until shutdown. `first` has the records
-/// that are already applied, and `has_copy` tells whether they come from a local copy, which may be empty. A sidecar that was
-/// away may have missed a revocation, so it accepts callers only after `trust` has completed.
+/// that are already applied. A sidecar that was away may have missed a revocation, so it accepts callers only after `trust` has
+/// completed.
 pub fn start(
     store: Store,
     reload: ReloadHandle,
-    (first, has_copy): (Arc<SharedRecords>, bool),
+    first: Saved,
     trust: impl Future<Output = ()> + Send + 'static,
     process: &mut Process,
 ) {
     let bundle = process.state.running().bundle;
+    let has_copy = first.exists;
     let (persist_tx, latest) = watch::channel(None);
+    let handing_back = hand_back::run(store.clone(), Arc::clone(&process.state), latest.clone());
+    process.spawn_until(Phase::Stopped, "hand-back of lost changes", handing_back);
     if let Some(path) = local_copy::path(&bundle) {
         let service = Arc::clone(&bundle.directory.local.name);
-        let copying = local_copy::run(path, service, (store.clone(), latest), process.drain.watch());
+        let copying = local_copy::run(path, service, first.clone(), latest, process.drain.watch());
         process.tasks.spawn("local copy of the shared configuration", copying);
     } else {
         tracing::warn!(
@@ -92,21 +98,21 @@ pub fn start(
             }
         }
     });
-    let saved = match (has_copy, process.state.running().has_inherited_sockets) {
-        (false, _) => SavedRules::None,
-        (true, false) => SavedRules::Old,
-        (true, true) => SavedRules::Recent,
-    };
+    let saved =
+        match (has_copy && !first.memory.awaits_proof(), process.state.running().has_inherited_sockets) {
+            (false, _) => SavedRules::None,
+            (true, false) => SavedRules::Old,
+            (true, true) => SavedRules::Recent,
+        };
     let admission = client_admission::run(Arc::clone(&process.state.opening), rules_applied, saved);
     process.spawn_until(Phase::Stopped, "client admission", admission);
-    let mut follower = Follower::new(
+    let follower = Follower::new(
         store.reading_newest(),
         reload,
         (Arc::clone(&process.state), first),
         persist_tx,
         applied_tx,
     );
-    follower.has_old_copy = has_copy;
     // Requests are served during the drain, so updates continue until then.
     process.spawn_until(Phase::Stopped, "shared configuration", follower.run());
 }

@@ -15,7 +15,7 @@ use crate::{
 };
 use outrigger_config::{Record, RecordKind};
 use outrigger_process::records::StoredRecord;
-use outrigger_store_core::key::Revision;
+use outrigger_store_core::{key::Revision, stamps::memory::Memory};
 
 /// Prefixes of the watched keys.
 pub(super) const PREFIXES: [&str; RecordKind::APPLIED.len() + 1] = {
@@ -24,7 +24,7 @@ pub(super) const PREFIXES: [&str; RecordKind::APPLIED.len() + 1] = {
 };
 
 /// Content of the store.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct StoredConfig {
     entries: Entries,
     /// By name.
@@ -53,6 +53,22 @@ impl StoredConfig {
                 list[at].clone_from(known);
             }
         }
+    }
+
+    /// Returns this content with the entries that `memory` keeps in place of those of the store.
+    pub(super) fn with_kept(&self, memory: &Memory) -> Cow<'_, Self> {
+        let mut overlaid = Cow::Borrowed(self);
+        for (key, kept) in memory.differences() {
+            let text = kept.version.text.as_ref().map(|text| Bytes::copy_from_slice(text.as_bytes()));
+            overlaid.to_mut().entries.set(key, text.map(|text| (text, kept.revision)));
+        }
+        overlaid
+    }
+
+    /// Whether the entry of `known` has an earlier revision here.
+    pub(super) fn has_older(&self, known: &StoredRecord) -> bool {
+        let list = self.entries.0.get(known.record.kind.prefix()).map(Vec::as_slice).unwrap_or_default();
+        position(list, &known.record.name).is_ok_and(|at| list[at].revision < known.revision)
     }
 
     /// The shared configuration of all sidecars, by key.

@@ -22,7 +22,7 @@ use outrigger_process::{
 use outrigger_rpc::Refusal;
 use outrigger_rt::{clock, run_blocking};
 use outrigger_store::Store;
-use outrigger_store_core::{bootstrap::StoreId, key::Revision};
+use outrigger_store_core::{bootstrap::StoreId, key::Revision, stamps::Stamp};
 use outrigger_types::RecordKind;
 
 /// Question to a member: status of the shared configuration.
@@ -30,6 +30,7 @@ pub const STATUS_METHOD: &str = "shared/standing";
 const ELSEWHERE: &str = "elsewhere";
 /// Most rejected entries in a response.
 const MAX_REJECTED: usize = 50;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Reserve for the network, taken from the wait.
 const NETWORK_MARGIN: Duration = Duration::from_millis(200);
 
@@ -47,6 +48,9 @@ struct StatusRequest {
     /// The service of the asker, unless that is a server: `entries` counts no private entry that it may not read.
     #[serde(default)]
     reader: Option<String>,
+    /// The newest record of the store. If the store went back, a sidecar may have the revision without that record.
+    #[serde(default)]
+    head: Stamp,
 }
 
 /// The number of entries and the revision of the newest: a write changes the second, and a deletion the first.
@@ -99,6 +103,9 @@ struct SidecarStatus {
     /// Why its list of allowed hosts misses calls.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     outbound_bypass: Option<String>,
+    /// One of the requested entries in which it does not follow the store.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    kept: Option<String>,
 }
 
 /// Responds to another sidecar.
@@ -108,16 +115,25 @@ pub async fn answer(state: &ProcessState, question: &Question) -> Result<Bytes, 
 
 /// A list of allowed hosts counts as applied only once it is enforced.
 async fn wait_for_status(state: &ProcessState, request: &StatusRequest) -> SidecarStatus {
-    const POLL_INTERVAL: Duration = Duration::from_millis(20);
     const OBSTACLE: &str =
         "its firewall does not redirect calls to other hosts yet; `outrigger status` there says why";
     let started = clock::now();
-    let mut status = wait_for_revision(state, request).await;
+    let has_head = wait_for_head(state, request).await;
+    let waited_ms = u64::try_from(clock::now().since(started).as_millis()).unwrap_or(u64::MAX);
+    let rest = StatusRequest { wait_ms: request.wait_ms.saturating_sub(waited_ms), ..request.clone() };
+    let mut status = wait_for_revision(state, &rest).await;
+    if !has_head {
+        return SidecarStatus {
+            revision: status.revision.min(Revision(request.revision.0.saturating_sub(1))),
+            ..status
+        };
+    }
 
     let running = state.running();
     status.inbound_bypass = run_blocking(|| running.inbound_bypass());
     status.outbound_bypass = running.outbound_bypass();
     status.unenforced = unenforced(&running, request).or_else(|| status.inbound_bypass.clone());
+    status.kept = kept(&running, request);
 
     while let Some(pending) = pending_list(&state.running(), request) {
         if clock::now().since(started) >= Duration::from_millis(request.wait_ms) {
@@ -130,6 +146,30 @@ async fn wait_for_status(state: &ProcessState, request: &StatusRequest) -> Sidec
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     status
+}
+
+/// Returns whether this sidecar has read the newest record of the store in time. One that gets no records cannot tell.
+async fn wait_for_head(state: &ProcessState, request: &StatusRequest) -> bool {
+    let has_head = || {
+        let memory = state.running().memory;
+        memory.newest() == Stamp::default() || memory.journal().covers(request.head)
+    };
+    let read = async {
+        while !has_head() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_millis(request.wait_ms), read).await.is_ok()
+}
+
+/// The key of a kept entry that `request` is about.
+fn kept(running: &Running, request: &StatusRequest) -> Option<String> {
+    let mut differences = running.memory.differences();
+    let found = differences.find(|(key, kept)| match &request.key {
+        Some(requested) => requested == key,
+        None => request.entries.is_some() || kept.stored == Some(request.revision),
+    });
+    found.map(|(key, _)| key.to_owned())
 }
 
 /// Why denials stop no call here: none at all, or those that `request` is about.
@@ -191,6 +231,7 @@ fn local_status(view: &SharedView, key: Option<&str>) -> SidecarStatus {
         unenforced: None,
         inbound_bypass: None,
         outbound_bypass: None,
+        kept: None,
     }
 }
 
@@ -208,9 +249,10 @@ pub async fn query_all(
     let entries = revision.is_none().then(|| summary(&state.running().shared.records));
     let revision = revision.unwrap_or_else(|| *state.served().borrow());
     let wait_ms = u64::try_from(wait.saturating_sub(NETWORK_MARGIN).as_millis()).unwrap_or(u64::MAX);
+    let head = state.running().memory.journal().head();
     let (view, bundle) = (calls.view(), state.running().bundle);
     let reader = (!view.is_server()).then(|| bundle.directory.local.name.to_string());
-    let request = &StatusRequest { key: key.clone(), revision, wait_ms, entries, reader };
+    let request = &StatusRequest { key: key.clone(), revision, wait_ms, entries, reader, head };
     let mut others = other_sidecars(&view);
     let all = others.len();
     others.retain(|(_, facts)| state.tenants.may_ask(&bundle.directory.local.name, &facts.service));
@@ -311,6 +353,12 @@ fn item(
                     item.reason.clone_from(&status.obstacle);
                     "behind"
                 }
+                _ if let Some(key) = &status.kept => {
+                    item.reason = Some(format!(
+                        "it keeps a version of `{key}` that the store has lost; see `outrigger status` there"
+                    ));
+                    "differs"
+                }
                 (Some(_), Some(state)) => {
                     item.reason = status.left_out.first().map(|first| first.reason.clone());
                     state
@@ -361,6 +409,7 @@ services: { api: { endpoints: [127.0.0.1:9000] } }
             wait_ms: 0,
             entries: None,
             reader: None,
+            head: Stamp::default(),
         };
         json!(item(("web-1", "web"), &request, result))
     }

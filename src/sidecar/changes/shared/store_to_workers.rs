@@ -1,23 +1,39 @@
 //! Brings shared routes, rules and policies from the store to the workers: reads them, watches their changes, and
 //! passes each change to the reloader. That merges them with the file, and `directory/publish.rs` swaps the snapshot
 //! that the workers read.
+//!
+//! Each reading passes the sidecar's [`Memory`], which keeps the entries that the store has lost.
 
 use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use futures_util::future::{select_all, try_join_all};
 use tokio::sync::watch;
 
 use super::{
+    local_copy::Saved,
+    loss_check::{self, Expectation},
     recent_changes::{self, Write},
     rollouts::{PREFIXES, StoredConfig},
 };
-use outrigger_process::{records::SharedRecords, reload::ReloadHandle, state::ProcessState};
+use outrigger_process::{
+    records::{SharedRecords, StoredRecord},
+    reload::ReloadHandle,
+    state::ProcessState,
+};
 use outrigger_rt::clock;
 use outrigger_store::{
     Level, Readable as _, Replicated as _, Role, Scan, Store, StoreError, StoreWatch, Watch as _,
     Watchable as _,
 };
-use outrigger_store_core::{key::Revision, outcome::Change};
+use outrigger_store_core::{
+    key::Revision,
+    outcome::Change,
+    stamps::{
+        Entries, Entry, Journal, STAMPS_PREFIX,
+        memory::{Memory, Reading},
+    },
+};
 use outrigger_telemetry::metrics::SharedMetrics;
 use outrigger_types::{Backoff, Mono, RecordKind};
 
@@ -25,9 +41,6 @@ use outrigger_types::{Backoff, Mono, RecordKind};
 const BATCH_WINDOW: Duration = Duration::from_millis(5);
 /// Delay before a store that did not respond is queried again.
 const BACKOFF: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(2) };
-/// How long a store may be behind the known revision. After that it counts as another store, or one restored from a
-/// backup, and its content is applied.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// After a start, the shared configuration is read with a quorum. Without a quorum, the state of a single server, which
 /// may be outdated, is read after this time.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,28 +55,51 @@ const AGE_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) struct Follower {
     store: Store,
     reload: ReloadHandle,
-    persist_tx: watch::Sender<Option<Arc<SharedRecords>>>,
+    persist_tx: watch::Sender<Option<Saved>>,
     state: Arc<ProcessState>,
     /// Records that are applied.
     applied: Arc<SharedRecords>,
-    /// Content of the store.
-    stored: StoredConfig,
-    revision: Revision,
-    /// The store that `revision` belongs to, with its epoch.
-    store_id: Option<u64>,
-    /// Whether the last complete read began while any epoch of the store would have answered. The store's id ends that with a new read.
-    is_epoch_unknown: bool,
-    /// Since when the store is behind the known revision.
-    behind_since: Option<Mono>,
-    /// How long it may be behind.
-    pub(super) catch_up_timeout: Duration,
+    /// The same without the changes of rollouts.
+    own: Arc<SharedRecords>,
+    memory: Arc<Memory>,
+    /// What the store has.
+    content: Content,
+    /// The highest revision that the store has shown since it was last read as a whole.
+    highest: Revision,
     started: Mono,
     /// Whether the applied records are a local copy, and the first read has not succeeded yet.
-    pub(super) has_old_copy: bool,
+    has_old_copy: bool,
     /// Whether a quorum read has succeeded since the start.
     has_quorum_read: bool,
     /// Set when the authorization rules of the store are applied.
     rules_applied: watch::Sender<bool>,
+}
+
+/// The store at one revision.
+#[derive(Default)]
+struct Content {
+    /// The ID of the store with its epoch; `None` while any epoch would answer.
+    store_id: Option<u64>,
+    revision: Revision,
+    entries: StoredConfig,
+    journal: Journal,
+    /// A server of release 0.6 does not show the journal to a pod.
+    has_journal: bool,
+}
+
+impl Content {
+    fn update(&mut self, key: &str, value: Option<(Bytes, Revision)>) {
+        if key.starts_with(STAMPS_PREFIX) {
+            self.journal.update(key, value.as_ref().map(|(text, _)| &text[..]));
+        } else {
+            self.entries.update(key, value);
+        }
+    }
+
+    fn watches(&self, store: &Store, after: Revision) -> Vec<StoreWatch> {
+        let prefixes = PREFIXES.into_iter().chain(self.has_journal.then_some(STAMPS_PREFIX));
+        prefixes.map(|prefix| store.watch(prefix, after)).collect()
+    }
 }
 
 /// Why reading or watching ended.
@@ -72,8 +108,6 @@ enum FollowError {
     Resync,
     /// The store does not respond.
     Store(StoreError),
-    /// The store is behind the known revision.
-    Behind,
     /// The process is shutting down.
     ShuttingDown,
 }
@@ -91,28 +125,32 @@ impl Follower {
     pub(super) fn new(
         store: Store,
         reload: ReloadHandle,
-        (state, applied): (Arc<ProcessState>, Arc<SharedRecords>),
-        persist_tx: watch::Sender<Option<Arc<SharedRecords>>>,
+        (state, first): (Arc<ProcessState>, Saved),
+        persist_tx: watch::Sender<Option<Saved>>,
         rules_applied: watch::Sender<bool>,
     ) -> Self {
-        let revision = applied.revision;
+        let revision = first.records.revision;
         if let Some(store) = store.embedded() {
             store.record_applied_revision(revision);
         }
+
+        // The operator has moved this sidecar from the built-in store to etcd, which has lost nothing.
+        let has_moved = store.embedded().is_none() && first.memory.store().is_some();
+        let Saved { records: own, memory, .. } = if has_moved { Saved::default() } else { first.clone() };
+        state.update(|running| running.memory = Arc::clone(&memory));
+
         Self {
-            store_id: store.id(),
-            is_epoch_unknown: false,
             store,
             reload,
             persist_tx,
             state,
-            applied,
-            stored: StoredConfig::default(),
-            revision,
-            behind_since: None,
-            catch_up_timeout: CATCH_UP_TIMEOUT,
+            applied: first.records,
+            content: Content { store_id: memory.store(), revision: own.revision, ..Content::default() },
+            highest: own.revision,
+            own,
+            memory,
             started: clock::now(),
-            has_old_copy: false,
+            has_old_copy: first.exists,
             has_quorum_read: false,
             rules_applied,
         }
@@ -132,7 +170,6 @@ impl Follower {
             match error {
                 FollowError::ShuttingDown => return,
                 FollowError::Resync => continue,
-                FollowError::Behind => {}
                 // A store has no quorum yet during its bootstrap.
                 FollowError::Store(error)
                     if is_logged || clock::now().since(self.started) < QUORUM_TIMEOUT =>
@@ -152,45 +189,52 @@ impl Follower {
     /// Replaces the local copy with what a single server has, if that is newer. Without a quorum, clients are accepted with
     /// these rules while the quorum read still waits.
     async fn update_copy(&mut self) -> Result<(), FollowError> {
-        let (mut stored, revision) = self.scan(Level::Eventual).await?;
-        if revision <= self.revision {
+        let content = self.scan(Level::Eventual).await?;
+        if content.revision <= self.content.revision {
             return Ok(());
         }
-        stored.reuse(&self.applied.items);
-        self.replace(stored, revision, 0).await
+        self.replace(content, 0).await
     }
 
     /// Applies the whole content of the store. `at` is the time of the changes in it, or 0 if that is unknown.
-    async fn replace(
-        &mut self,
-        stored: StoredConfig,
-        revision: Revision,
-        at: u64,
-    ) -> Result<(), FollowError> {
-        let mut writes = stored.writes_since(&self.stored, self.revision, at);
+    async fn replace(&mut self, mut content: Content, at: u64) -> Result<(), FollowError> {
+        content.entries.reuse(&self.applied.items);
+        let mut writes = content.entries.writes_since(&self.content.entries, self.content.revision, at);
         if self.state.tenants.is_pod(&self.state.running().bundle.directory.local.name) {
             // A pod also loses the routes and policies of services that it may no longer call.
             writes.retain(|write| !matches!(&write.states, [Some(old), None] if matches!(old.kind, RecordKind::Route | RecordKind::Policy)));
         }
-        (self.stored, self.revision) = (stored, revision);
+
+        let is_kept = |known: &StoredRecord| self.memory.kept().contains_key(&known.record.key());
+        let has_older_entry =
+            self.own.items.iter().any(|known| content.entries.has_older(known) && !is_kept(known));
+        if !content.has_journal {
+            // Otherwise all of its records would count as lost.
+            content.journal = self.memory.journal().clone();
+        }
+
+        self.highest = content.revision;
+        self.content = content;
+        self.remember(has_older_entry);
         self.apply(writes).await
     }
 
     /// Reads everything and applies it.
     async fn read(&mut self) -> Result<(), FollowError> {
         let server_changed = self.store.server_changed();
-        let store_id = self.store.id();
-        self.is_epoch_unknown = self.store.embedded().is_some() && self.store.asked_id().is_none();
         if self.has_old_copy {
             self.update_copy().await?;
         }
+
         let level = if self.has_quorum_read { Level::Eventual } else { Level::Strong };
         let scanned = tokio::select! {
             scanned = self.scan(level) => scanned,
             () = server_changed, if !self.has_quorum_read => return Err(FollowError::Resync),
         };
-        let (mut stored, mut revision) = match scanned {
-            Err(_) if !self.has_quorum_read && clock::now().since(self.started) >= QUORUM_TIMEOUT => {
+        let mut content = match scanned {
+            Err(FollowError::Store(_))
+                if !self.has_quorum_read && clock::now().since(self.started) >= QUORUM_TIMEOUT =>
+            {
                 self.scan(Level::Eventual).await?
             }
             scanned => {
@@ -199,48 +243,62 @@ impl Follower {
                 scanned
             }
         };
-        let is_other_epoch = self.store_id.is_some() && self.store_id != store_id;
-        if revision < self.revision {
-            // Another epoch will not catch up: the clock of its server was behind.
-            if !is_other_epoch && self.is_catching_up() {
-                return Err(FollowError::Behind);
-            }
+        if content.revision < self.content.revision {
             // A single isolated replica may lag behind for any time. A quorum read confirms that the store is really
             // behind.
-            (stored, revision) = self.scan(Level::Strong).await?;
+            content = self.scan(Level::Strong).await?;
+        } else if content.revision < self.highest
+            && let Ok(confirmed) = self.scan(Level::Strong).await
+        {
+            if confirmed.revision < self.highest && confirmed.store_id == self.content.store_id {
+                // Only the keys of applications may be affected, which the journal does not show.
+                Arc::make_mut(&mut self.memory).note_loss();
+            }
+            content = confirmed;
         }
         self.has_old_copy = false;
-        stored.reuse(&self.applied.items);
+
         let mut at = if *self.rules_applied.borrow() { clock::wall_ms() / 1000 } else { 0 };
-        if revision < self.revision || is_other_epoch {
+        let is_other_epoch = self.content.store_id.is_some() && self.content.store_id != content.store_id;
+        if content.revision < self.content.revision || is_other_epoch {
             recent_changes::forget(&self.state);
-            (self.stored, at) = (StoredConfig::default(), 0);
+            self.content.entries = StoredConfig::default();
+            at = 0;
         }
-        (self.store_id, self.behind_since) = (store_id, None);
-        self.replace(stored, revision, at).await?;
-        // The state of another server can be trusted like one's own. An own replica may be incomplete shortly after its
-        // creation.
-        let is_remote = self.store.role() == Role::Watcher && revision > Revision::default();
-        if self.has_quorum_read || is_remote {
-            self.rules_applied.send_replace(true);
-            if self.persist_tx.borrow().is_none() {
-                // Even an empty configuration is saved, because the next start may happen without a quorum.
-                self.persist();
-            }
+        self.replace(content, at).await?;
+
+        // Even an empty configuration is saved, because the next start may happen without a quorum.
+        if self.is_complete() && self.persist_tx.borrow().is_none() {
+            self.persist();
         }
         Ok(())
     }
 
+    /// Whether the content can be relied on. The state of another server can be trusted like one's own. An own replica may be
+    /// incomplete shortly after its creation.
+    fn is_complete(&self) -> bool {
+        self.has_quorum_read
+            || (self.store.role() == Role::Watcher && self.content.revision > Revision::default())
+    }
+
     /// Reads all entries as they were at one revision.
-    async fn scan(&self, level: Level) -> Result<(StoredConfig, Revision), StoreError> {
-        let (mut stored, mut revisions) = (StoredConfig::default(), BTreeSet::new());
-        for prefix in PREFIXES {
+    async fn scan(&self, level: Level) -> Result<Content, FollowError> {
+        let mut content =
+            Content { store_id: self.store.asked_id(), has_journal: true, ..Content::default() };
+        let mut revisions = BTreeSet::new();
+        for prefix in PREFIXES.into_iter().chain([STAMPS_PREFIX]) {
             let mut scan = Scan { prefix: prefix.to_owned(), after: None, limit: PAGE_SIZE };
             loop {
-                let page = self.store.scan(&scan, level).await?;
+                let page = match self.store.scan(&scan, level).await {
+                    Err(StoreError::Denied(_)) if prefix == STAMPS_PREFIX => {
+                        content.has_journal = false;
+                        break;
+                    }
+                    page => page?,
+                };
                 revisions.insert(page.revision);
                 for (key, entry) in page.entries {
-                    stored.update(key.as_str(), Some((entry.value, entry.modified)));
+                    content.update(key.as_str(), Some((entry.value, entry.modified)));
                 }
                 match page.next {
                     Some(next) => scan.after = Some(next),
@@ -248,58 +306,103 @@ impl Follower {
                 }
             }
         }
-        let [oldest, newest] =
-            [revisions.first(), revisions.last()].map(|one| one.copied().unwrap_or_default());
-        if oldest == newest {
-            return Ok((stored, newest));
-        }
-        // Some pages may have a transaction that others lack. Its changes complete it.
-        let mut watches = PREFIXES.map(|prefix| self.store.watch(prefix, oldest));
-        for Change { key, after, .. } in align_watches(&mut watches, newest).await? {
-            stored.update(key.as_str(), after.map(|entry| (entry.value, entry.modified)));
-        }
-        Ok((stored, watches.iter().map(StoreWatch::seen).min().unwrap_or(newest)))
-    }
 
-    /// Whether the store may still catch up.
-    fn is_catching_up(&mut self) -> bool {
-        if self.store.progress().since_contact.is_none() {
-            // It has not heard from any other server, so it may be behind for any time.
-            return true;
+        let [oldest, newest] =
+            [revisions.first(), revisions.last()].map(|end| end.copied().unwrap_or_default());
+        content.revision = newest;
+        if oldest != newest {
+            // Some pages may have a transaction that others lack. Its changes complete it.
+            let mut watches = content.watches(&self.store, oldest);
+            for Change { key, after, .. } in align_watches(&mut watches, newest).await? {
+                content.update(key.as_str(), after.map(|entry| (entry.value, entry.modified)));
+            }
+            content.revision = watches.iter().map(StoreWatch::seen).min().unwrap_or(newest);
         }
-        let now = clock::now();
-        let since = *self.behind_since.get_or_insert(now);
-        now.since(since) < self.catch_up_timeout
+
+        // Otherwise the pages may be from two epochs.
+        if content.store_id == self.store.asked_id() { Ok(content) } else { Err(FollowError::Resync) }
     }
 
     /// Applies each change, until an error occurs.
     async fn watch(&mut self) -> Result<Infallible, FollowError> {
-        let mut watches = PREFIXES.map(|prefix| self.store.watch(prefix, self.revision));
+        let mut watches = self.content.watches(&self.store, self.content.revision);
         let timeout = if self.has_quorum_read { Duration::MAX } else { QUORUM_RETRY_INTERVAL };
+        let known_id = self.store.id();
         loop {
+            if self.content.store_id != self.store.asked_id() {
+                return Err(FollowError::Resync);
+            }
+            if self.is_complete() && !self.memory.awaits_proof() {
+                self.rules_applied.send_if_modified(|is_applied| !std::mem::replace(is_applied, true));
+            }
+
+            let expected = Expectation { head: self.content.journal.head(), complete: self.content.revision };
             let result = tokio::select! {
                 result = tokio::time::timeout(timeout, next_changes(&mut watches)) => result,
-                () = self.store.id_changed(self.store_id) => return Err(FollowError::Resync),
+                () = self.store.id_changed(known_id) => return Err(FollowError::Resync),
+                () = loss_check::until_loss(&self.store, expected, &mut self.highest) => {
+                    // The loss of a restore is no surprise.
+                    if self.content.store_id == self.store.asked_id() {
+                        Arc::make_mut(&mut self.memory).note_loss();
+                    }
+                    return Err(FollowError::Resync);
+                }
             };
             let mut changes = result.map_err(|_| FollowError::Resync)??;
             tokio::time::sleep(BATCH_WINDOW).await;
-            changes.extend(align_watches(&mut watches, self.revision).await?);
-            let writes = changes.into_iter().map(|change| self.record_change(change)).collect();
+            changes.extend(align_watches(&mut watches, self.content.revision).await?);
+
+            if !self.continues_journal(&changes) {
+                return Err(FollowError::Resync);
+            }
+            let writes = changes.into_iter().filter_map(|change| self.record_change(change)).collect();
+            self.remember(false);
             self.apply(writes).await?;
         }
     }
 
-    fn record_change(&mut self, change: Change) -> Write {
+    /// Whether the new records among `changes` follow those that this sidecar has. They do not if the store went back, and has passed
+    /// the revision of the watches again.
+    fn continues_journal(&self, changes: &[Change]) -> bool {
+        let mut journal = self.content.journal.clone();
+        for Change { key, after, .. } in changes.iter().filter(|change| change.after.is_some()) {
+            journal.update(key.as_str(), after.as_ref().map(|entry| &entry.value[..]));
+        }
+        journal.continues(&self.content.journal)
+    }
+
+    /// Returns `None` for a change of the journal.
+    fn record_change(&mut self, change: Change) -> Option<Write> {
         let Change { revision, key, after, .. } = change;
-        self.revision = self.revision.max(revision);
-        let before = self.stored.record(key.as_str());
-        self.stored.update(key.as_str(), after.map(|entry| (entry.value, entry.modified)));
+        let is_record = key.as_str().starts_with(STAMPS_PREFIX);
+        if is_record && after.is_none() {
+            Arc::make_mut(&mut self.memory).forget_record(key.as_str());
+        }
+
+        self.content.revision = self.content.revision.max(revision);
+        let before = self.content.entries.record(key.as_str());
+        self.content.update(key.as_str(), after.map(|entry| (entry.value, entry.modified)));
+
         // By the clock of this sidecar, which also has the times of its calls.
-        Write {
-            states: [before, self.stored.record(key.as_str())],
+        (!is_record).then(|| Write {
+            states: [before, self.content.entries.record(key.as_str())],
             revision,
             at: clock::wall_ms() / 1000,
             rollout: None,
+        })
+    }
+
+    /// Lets the memory decide which entries are kept against the present content.
+    fn remember(&mut self, has_older_entry: bool) {
+        let Content { store_id, revision, entries, journal, .. } = &self.content;
+        let reading = Reading { store: *store_id, revision: *revision, journal, has_older_entry };
+        let both_sides = || (as_entries(&self.own.items), as_entries(&entries.shared()));
+        let memory = Arc::make_mut(&mut self.memory);
+        memory.follow(reading, both_sides);
+
+        // The change that this sidecar could not save is not in the store either.
+        if self.has_quorum_read && memory.awaits_proof() {
+            memory.note_loss();
         }
     }
 
@@ -307,40 +410,58 @@ impl Follower {
     async fn apply(&mut self, mut writes: Vec<Write>) -> Result<(), FollowError> {
         let (node, previous) = (Arc::clone(self.state.running().bundle.node()), self.state.running().shared);
         self.publish(&node).await?;
-        writes.extend(self.stored.writes_of_rollouts(&node, clock::wall_ms() / 1000));
+
+        // The store's word on a kept entry has changed nothing here.
+        let kept = self.memory.kept();
+        writes.retain(|write| {
+            kept.is_empty() || write.states.iter().flatten().all(|record| !kept.contains_key(&record.key()))
+        });
+        writes.extend(self.content.entries.writes_of_rollouts(&node, clock::wall_ms() / 1000));
         recent_changes::record(&self.state, &previous, writes);
         Ok(())
     }
 
     /// Passes the records for the sidecar `node` to the reloader, and saves them.
     async fn publish(&mut self, node: &str) -> Result<(), FollowError> {
-        let items = self.stored.effective_for(node);
-        let records = Arc::new(SharedRecords { revision: self.revision, items });
-        if *records == *self.applied {
-            return Ok(());
-        }
+        let revision = self.content.revision;
+        let entries = self.content.entries.with_kept(&self.memory);
+        let records = Arc::new(SharedRecords { revision, items: entries.effective_for(node) });
+        let own = SharedRecords { revision, items: entries.shared() };
+
         // Also if only the revision has changed, because a client may wait for it.
-        self.reload.apply_shared(Arc::clone(&records)).await.map_err(|_| FollowError::ShuttingDown)?;
-        self.applied = records;
-        if let Some(store) = self.store.embedded() {
-            store.record_applied_revision(self.revision);
+        let is_new = *records != *self.applied;
+        if is_new {
+            self.reload.apply_shared(Arc::clone(&records)).await.map_err(|_| FollowError::ShuttingDown)?;
+            self.applied = records;
+            if let Some(store) = self.store.embedded() {
+                store.record_applied_revision(revision);
+            }
         }
-        self.persist();
+
+        // Without a rollout they are the applied ones, which need not be in memory twice.
+        self.own = if own == *self.applied { Arc::clone(&self.applied) } else { Arc::new(own) };
+        if is_new || self.state.running().memory != self.memory {
+            self.state.update(|running| running.memory = Arc::clone(&self.memory));
+            if is_new || self.is_complete() {
+                self.persist();
+            }
+        }
         Ok(())
     }
 
     /// Saves the shared configuration without the changes of running rollouts: a change that crashes sidecars must not
     /// be applied again when they restart.
     fn persist(&self) {
-        // They may be from after a restore, and would replace the copy that has to be set aside.
-        if self.is_epoch_unknown {
-            return;
-        }
-        let records = SharedRecords { revision: self.revision, items: self.stored.shared() };
-        // Without a rollout they are the applied ones, which need not be in memory twice.
-        let records = if records == *self.applied { Arc::clone(&self.applied) } else { Arc::new(records) };
-        self.persist_tx.send_replace(Some(records));
+        let saved = Saved { records: Arc::clone(&self.own), memory: Arc::clone(&self.memory), exists: true };
+        self.persist_tx.send_replace(Some(saved));
     }
+}
+
+fn as_entries(records: &[StoredRecord]) -> Entries {
+    let entry = |StoredRecord { record, revision }: &StoredRecord| {
+        (record.key(), Entry { text: String::from_utf8_lossy(&record.text).into(), revision: *revision })
+    };
+    records.iter().map(entry).collect()
 }
 
 /// The next changes of any of the watches.

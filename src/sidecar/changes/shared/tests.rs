@@ -14,22 +14,27 @@ use outrigger_client::grpc::test_server::{GrpcTestServer, ScriptedReply};
 use outrigger_config::{Base, ProcessEnvironment, Record, RecordKind, Text, parse};
 use outrigger_process::reload::{ReloadRequest, ReloadRequests};
 use outrigger_process::{
-    records::{SharedView, StoredRecord},
+    records::{SharedRecords, SharedView, StoredRecord},
     state::ProcessState,
 };
-use outrigger_rt::{Drain, clock};
+use outrigger_rt::Drain;
 use outrigger_store::{EtcdParams, EtcdStore, MemoryStore, Transactional as _, Writable as _};
 use outrigger_store_core::{
     command::{Lifetime, Operation, Transaction},
     key::{Key, Revision},
+    stamps::memory::Memory,
 };
 
 const SOON: Duration = Duration::from_secs(10);
-const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(200);
 
 fn record(key: &str, text: &str, revision: u64) -> StoredRecord {
     let record = Record::from_key(key, Bytes::copy_from_slice(text.as_bytes())).unwrap();
     StoredRecord { record, revision: Revision(revision) }
+}
+
+fn saved(records: SharedRecords, exists: bool) -> Saved {
+    let memory = Arc::new(Memory::without_stamps(None, records.revision));
+    Saved { records: Arc::new(records), memory, exists }
 }
 
 fn directory(name: &str) -> PathBuf {
@@ -43,7 +48,7 @@ struct Following {
     store: Store,
     state: Arc<ProcessState>,
     updates: SharedUpdates,
-    kept: watch::Receiver<Option<Arc<SharedRecords>>>,
+    kept: watch::Receiver<Option<Saved>>,
     read: watch::Receiver<bool>,
 }
 
@@ -64,9 +69,8 @@ fn follow_store(store: Store, first: SharedRecords) -> Following {
         SharedView::default(),
         Drain::default().watch(),
     ));
-    let mut follower =
-        Follower::new(store.clone(), reload, (Arc::clone(&state), Arc::new(first)), keep, is_read);
-    follower.catch_up_timeout = CATCH_UP_TIMEOUT;
+    let follower =
+        Follower::new(store.clone(), reload, (Arc::clone(&state), saved(first, false)), keep, is_read);
     tokio::spawn(follower.run());
     Following { store, state, updates, kept, read }
 }
@@ -76,7 +80,7 @@ impl Following {
     async fn changes_at(&mut self, revision: u64) -> Vec<String> {
         while self.next().await.revision.0 < revision {}
         self.kept
-            .wait_for(|kept| kept.as_ref().is_some_and(|kept| kept.revision.0 == revision))
+            .wait_for(|kept| kept.as_ref().is_some_and(|kept| kept.records.revision.0 == revision))
             .await
             .unwrap();
         self.changes()
@@ -118,7 +122,8 @@ async fn written_entries_are_applied_and_deleted_ones_are_dropped() {
     let op = Store::next_op().unwrap();
     following.store.delete(op, Key::new("routes/a").unwrap()).await.unwrap();
     assert_eq!(keys(&*following.next().await), ["intentions/b"]);
-    let kept = following.kept.wait_for(|kept| kept.as_ref().is_some_and(|kept| kept.items.len() == 1));
+    let kept =
+        following.kept.wait_for(|kept| kept.as_ref().is_some_and(|kept| kept.records.items.len() == 1));
     tokio::time::timeout(SOON, kept).await.unwrap().unwrap();
 }
 
@@ -188,13 +193,15 @@ async fn a_transaction_during_the_first_read_is_not_applied_in_part() {
 }
 
 #[tokio::test]
-async fn a_store_at_an_older_revision_is_accepted_only_after_a_grace_period() {
+async fn a_store_at_an_older_revision_takes_no_entry_away_and_its_later_changes_count() {
     let first = SharedRecords { revision: Revision(9), items: vec![record("routes/old", "service: x", 9)] };
     let mut following = follow(first);
-    let begun = clock::now();
+    assert_eq!(keys(&*following.next().await), ["routes/old"]);
+
     following.put("routes/new", "service: x").await;
-    assert_eq!(keys(&*following.next().await), ["routes/new"]);
-    assert!(clock::now().since(begun) >= CATCH_UP_TIMEOUT);
+    assert_eq!(keys(&*following.next().await), ["routes/new", "routes/old"]);
+    following.put("routes/old", "service: y").await;
+    assert_eq!(following.next().await.items[1], record("routes/old", "service: y", 2));
 }
 
 #[tokio::test]
@@ -213,7 +220,7 @@ async fn a_partitioned_lagging_replica_is_ignored() {
         let is_of_one_member = request.windows(2).any(|field| field == [0x38, 1]);
         match path.ends_with("/Range") {
             true if is_of_one_member => answer(3),
-            true if certain.fetch_add(1, Relaxed) < super::rollouts::PREFIXES.len() => answer(9),
+            true if certain.fetch_add(1, Relaxed) <= super::rollouts::PREFIXES.len() => answer(9),
             _ => {
                 refused.send_modify(|count| *count += usize::from(path.ends_with("/Range")));
                 ScriptedReply::Complete(Vec::new(), 14)
@@ -258,10 +265,11 @@ fn the_local_copy_round_trips_and_is_readable_only_by_its_owner() {
         let task = tokio::spawn(local_copy::run(
             path.clone(),
             "web".into(),
-            (Store::Memory(MemoryStore::new("tests")), newest),
+            Saved::default(),
+            newest,
             drain.watch(),
         ));
-        keep.send_replace(Some(Arc::new(records.clone())));
+        keep.send_replace(Some(saved(records.clone(), true)));
         let written = async {
             while local_copy::read(&path).is_none() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
@@ -271,7 +279,7 @@ fn the_local_copy_round_trips_and_is_readable_only_by_its_owner() {
         drop(keep);
         task.await.unwrap();
     });
-    assert_eq!(local_copy::read(&path), Some(records));
+    assert_eq!(local_copy::read(&path), Some(saved(records, true)));
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     for wrong in ["", "{", "{\"format\":2,\"revision\":1,\"records\":[]}"] {
         std::fs::write(&path, wrong).unwrap();

@@ -195,10 +195,14 @@ catalogue! {
         /// A disk that the sidecar writes to has less than 1 % and less than 16 MiB of free space. This includes the disks of its log
         /// files.
         DiskFull = "disk-full", Error, [Shared], Logged, "",
-            "free disk space; lines of logs are dropped, data that cannot be written is lost at the next restart, and a server of the \
-             store is inactive until there is space";
+            "free disk space; until there is space, lines of logs are dropped, files wait to be saved, and a server of the store is \
+             inactive";
         /// A disk that the sidecar writes to has less than 5 % and less than 1 GiB of free space.
         DiskLow = "disk-low", Warning, [], Logged, "", "free disk space";
+        /// The sidecar cannot [save a file](store-recovery.md#a-sidecar-cannot-save-its-files) that it needs at its next start, such as
+        /// its rules, its bans or its certificate. It tries again twice a second.
+        FilesUnsaved = "files-unsaved", Warning, [], Counted, "`{}` is not saved: ",
+            "free disk space, or fix the reported cause; the sidecar then saves the file by itself, so restart it only after that";
         /// The configuration file is missing, unreadable or invalid. The sidecar keeps its previous configuration.
         ConfigurationRefused = "configuration-refused", Warning, [], Counted, "",
             "correct the file (`outrigger check` there shows the errors); until then the previous configuration is used";
@@ -462,6 +466,15 @@ catalogue! {
         StoreRolledBack = "store-rolled-back", Error, [Shared], Counted, "this server does not count as a voter of the store: ",
             "start the other voters, and it catches up by itself; if they are lost, stop the servers and run `outrigger raft recover` on \
              the one with the newest log";
+        /// The store has lost writes that it had confirmed, because [disks went back in time](store-recovery.md#a-disk-went-back-in-time).
+        /// It lasts until an operator has run one of the two commands that it names.
+        StoreWritesLost = "store-writes-lost", Error, [Shared], Logged,
+            "the store went back in time, and has lost writes that it had confirmed; keys of applications may be missing or older",
+            AFTER_A_LOSS;
+        /// This sidecar [keeps shared entries](store-recovery.md#what-the-members-knew) that the store has lost, so it enforces other
+        /// ones than the servers list. The message names them.
+        SharedKept = "shared-kept", Warning, [Shared], Logged,
+            "the store has lost changes, and this sidecar keeps its newer version of ", AFTER_A_LOSS;
         /// The named [quota](store-quotas.md) is used up. The store rejects writes that count towards this quota. Other quotas are not
         /// affected.
         StoreQuotaFull = "store-quota-full", Error, [Shared], Logged, "a quota of the store is full: ", QUOTA_REMEDY;
@@ -500,6 +513,8 @@ catalogue! {
 }
 
 const NO_REPLICA: &str = "this server has no replica of the store at present: ";
+const AFTER_A_LOSS: &str = "on a server, `outrigger state revert before-restore` takes over the shared entries that the members have \
+    kept; `outrigger state revert restored` instead accepts the older ones, also for absent members";
 const TAP: &str = "`outrigger tap --recent --failed` shows the calls";
 const CHECK_ENDPOINT: &str = "check the application and the sidecar there, and the network to them";
 const FIND_MEMBER: &str = "check the machine and its network, and start its sidecar or run `outrigger status` there; if it is gone for good, run \

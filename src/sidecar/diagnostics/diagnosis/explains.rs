@@ -92,6 +92,8 @@ pub(super) static RULES: &[Rule] = &[
     Rule(at(Observer, NO_STORE), Explains, at(Observer, &[RulesAwaited, SharedOutdated])),
     Rule(at(Observer, &[RulesAwaited]), Explains, at(Observer, &[Starting])),
     Rule(at(Observer, &[DiskFull]), Explains, at(Observer, &[StoreDiskFull, StoreStopped, CertificateRenewalFailed])),
+    Rule(at(Observer, &[DiskFull]), Explains, at(Observer, &[FilesUnsaved])),
+    Rule(at(Observer, &[StoreWritesLost]), Explains, at(Observer, &[RulesAwaited])),
     Rule(at(Observer, &[CertificateNotRenewed, CertificateInvalid]), Explains, at(Observer, RENEWAL).when(is_own_certificate)),
     Rule(at(Observer, &[TokenKeysMissing]), Explains, at(Observer, &[CallsRejected]).when(is_inbound)),
     Rule(at(Observer, &[CallsTimedOut, ProtocolMismatch]).when(is_inbound), Explains, at(Observer, &[ApplicationFailing])),

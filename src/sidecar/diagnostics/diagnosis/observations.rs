@@ -121,6 +121,7 @@ observed! {
         /// Where other machines can call the application past the sidecar.
         exposed_at: Option<SocketAddr>,
         disks: Vec<Disk>,
+        unsaved_files: Vec<Error>,
         refused_configuration: Option<Error>,
         pending_restart: Vec<String>,
         /// What a restart would cut, if another program has replaced the one that runs.
@@ -257,6 +258,10 @@ observed! {
         is_unlisted: bool,
         /// The stores that members use, by ID; empty if all use the same.
         stores: Vec<(u64, Vec<String>)>,
+        /// The keys of the shared entries in which this sidecar does not follow the store.
+        kept_entries: Vec<String>,
+        /// Whether the store has lost writes without a restore, and no operator has reviewed that yet.
+        has_lost_writes: bool,
         warnings: Warnings,
         keyspaces: Keyspaces,
     }

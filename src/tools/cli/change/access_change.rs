@@ -114,6 +114,7 @@ impl AccessChange {
             _ if sidecar.access == Some(false) => None,
             ("elsewhere", _) => None,
             ("behind", _) => reason("it has not got the change from the servers"),
+            ("differs", _) => reason("it keeps an entry that the store has lost"),
             ("silent", _) => reason("it does not respond"),
             ("untold", _) => Some("its release cannot tell".to_owned()),
             ("no_store", _) => Some("it does not use this store".to_owned()),

@@ -70,6 +70,7 @@ pub(super) fn summary(response: &SidecarList) -> String {
     append("pending on", &["behind"], |item| {
         format!(" (at revision {}){}", or_dash(item.revision), reason(item))
     });
+    append("not followed by", &["differs"], reason);
     append("no response from", &["silent"], reason);
     append("unknown (older version):", &["untold"], |_| String::new());
     append("without this store:", &["no_store"], |_| String::new());

@@ -33,7 +33,8 @@ use outrigger_rt::clock;
 #[derive(clap::Subcommand, Debug)]
 #[command(
     after_help = "MOMENT is a revision, a time (`2026-01-31T14:02`, in UTC), or an age (`10m`, `1d`). `revert` also\n\
-                  takes `before-restore`: what the members knew beyond a restored backup.\n\n\
+                  takes `before-restore`, to take over what the store has lost and the members have kept, and\n\
+                  `restored`, to accept the state that a restore has left.\n\n\
                   Exit codes: 0 success, 1 failed, also if the history no longer has the moment, 2 usage error, 3\n\
                   the old entries are no longer valid, 4 cannot reach the sidecar, 5 no such revision or entry, or\n\
                   no store, 6 access denied, 7 a sidecar rejected the change, or a concurrent change, 8 a running\n\
@@ -132,7 +133,7 @@ pub(crate) struct RevertArgs {
     /// Time to wait for sidecars to confirm the change; 0s: do not wait. Default: 2s; 10s for a change of access
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     wait: Option<Duration>,
-    /// Moment to revert to, or `before-restore`
+    /// Moment to revert to, `before-restore` or `restored`
     #[arg(value_name = "MOMENT")]
     to: Target,
 }
@@ -143,13 +144,19 @@ enum Target {
     Moment(Moment),
     /// The shared configuration that the members had when the store was last restored.
     BeforeRestore,
+    /// The one that the restore has left.
+    Restored,
 }
 
 impl FromStr for Target {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        if text == "before-restore" { Ok(Self::BeforeRestore) } else { text.parse().map(Self::Moment) }
+        match text {
+            "before-restore" => Ok(Self::BeforeRestore),
+            "restored" => Ok(Self::Restored),
+            moment => moment.parse().map(Self::Moment),
+        }
     }
 }
 
@@ -246,7 +253,7 @@ fn record(item: &KeyValue) -> Option<Record> {
 fn revert(args: &RevertArgs) -> Result<(), Failure> {
     let QueryArgs { admin, output } = &args.asked;
     let revision = match &args.to {
-        Target::BeforeRestore => None,
+        Target::BeforeRestore | Target::Restored => None,
         Target::Moment(moment) => Some(match moment.revision() {
             Some(revision) => revision,
             None => admin.get::<SharedState>(&format!("/v1/state?at={}", moment.parameter()))?.revision,
@@ -254,7 +261,8 @@ fn revert(args: &RevertArgs) -> Result<(), Failure> {
     };
     let request = RevertRequest {
         revision,
-        before_restore: revision.is_none(),
+        before_restore: matches!(args.to, Target::BeforeRestore),
+        restored: matches!(args.to, Target::Restored),
         only: args.only.clone(),
         if_revision: args.cas,
         message: args.message.clone(),

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{StoredValue, for_each_key, path, put_body};
+use super::{StoredValue, for_each_key, is_stamp, path, put_body};
 use outrigger_api::{
     Document as _,
     store::{Put, WriteReport},
@@ -126,6 +126,9 @@ pub(super) fn copy(
 fn read_keys(admin: &AdminArgs, prefix: &str) -> Result<Keys, Failure> {
     let mut keys = Keys::new();
     for_each_key(admin, prefix, &[], |item| {
+        if is_stamp(&item.key) {
+            return Ok(());
+        }
         let found = CopiedValue {
             value: StoredValue::from_response(&item.content)?.into_bytes(),
             revision: item.revision.unwrap_or_default(),

@@ -169,6 +169,11 @@ struct ReceivedList<List, Item> {
     items: Vec<Received<Item>>,
 }
 
+/// Whether `key` describes a change in this store. It means nothing in another one, whose leader refuses it.
+fn is_stamp(key: &str) -> bool {
+    key.starts_with(outrigger_store::core::stamps::STAMPS_PREFIX)
+}
+
 /// Reads all keys with this prefix in pages and passes each of them to `each`. A key that changes meanwhile has the
 /// value of when its page was read.
 fn for_each_key(

@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::{
     ConsistencyArgs, StoredValue,
     copy::{ExtraKeys, copy},
-    encode_value, for_each_key, json_line,
+    encode_value, for_each_key, is_stamp, json_line,
 };
 use outrigger_api::store::{EncodedValue, KeyValue, WriteReport};
 use outrigger_console::{
@@ -75,6 +75,9 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
     let mut stdout = BufWriter::new(io::stdout().lock());
     let read_params: Vec<_> = args.reading.parameter().into_iter().collect();
     for_each_key(&args.admin, &args.prefix, &read_params, |item| {
+        if is_stamp(&item.key) {
+            return Ok(());
+        }
         writeln!(stdout, "{}", export_line(&item)).map_err(Failure::stdout_closed)
     })?;
     stdout.flush().map_err(Failure::stdout_closed)

@@ -220,7 +220,7 @@ pub(super) async fn can_ask(mesh: &Mesh, party: Party, topic: &str, subject: &st
         "rules/try" => json!({ "from": "web" }),
         "rules/callers" | "health" | "canary/numbers" => json!([]),
         "shared/standing" => json!({ "revision": 0, "wait_ms": 0 }),
-        "shared/before-restore" => json!({ "after": null }),
+        "shared/kept" => json!({ "store": null, "head": 0, "wants_report": false }),
         "shared/vote" => json!({ "entries": [], "changed": [] }),
         "shared/check" => json!({ "instances": "shop" }),
         "operators/keys" => json!("initial"),

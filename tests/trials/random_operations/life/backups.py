@@ -49,6 +49,8 @@ def restore_mesh(world: World, removes_lost_servers: bool = False) -> None:
     server = restore_one_server(world)
     until_store_works(world, [server])
     until_acquainted(world, world.present(world.model.machines))
+    # The model returns to the rules of the backup. The trial `lost_changes` shows what the members keep without this command.
+    world.insist(server, "state", "revert", "restored", "--force", "--wait", "0s")
     joining.add(world, *[SERVER_SERVICE] * (SERVERS - 1))
     until_voters(world)
     if removes_lost_servers:

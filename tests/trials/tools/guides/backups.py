@@ -9,11 +9,11 @@ import re
 import shutil
 from pathlib import Path
 
-from harness.checks import check, wait_for
+from harness.checks import check
 from harness.needs import not_tried
 from harness.trial import Trial
 from tools.guides.reader import Reader, commands, install
-from tools.joining.machines import LIMIT, Machine
+from tools.joining.machines import Machine
 from tools.steps import section
 
 PAGE = "operate/production.md"
@@ -80,10 +80,10 @@ def restore(reader: Reader) -> None:
     for _, _, block in section(PAGE, "Restore a backup"):
         for step in commands(block):
             if "--dry-run" in step.commands:
-                wait_for(lambda: web.call("shop") == 200, "the restore has lost the denial", LIMIT)
+                check(web.call("shop") == 403, "the restore has not lifted the denial")
                 new.until("[ $(outrigger state sidecars | grep -cE '^(web|shop) .* current') = 2 ]")
             reader.enter(step)
-    check(web.call("shop") == 403, "the denial is back")
+    check(web.call("shop") == 403 and "deny" in new.run("outrigger intentions ls"), "the denial is in the store again")
     check(new.run("outrigger kv get colour") == STORED, "the stored value is back")
 
 

@@ -6,8 +6,9 @@ use std::{collections::HashSet, sync::Arc};
 use http::Request;
 
 use super::{
-    Entries, Moment, before_restore, bundle, entries, history,
-    ownership::Conflict,
+    Entries, Moment,
+    after_loss::{self, Review},
+    bundle, entries, history,
     plan::{Plan, Race},
     proposal::{self, ApplyMode, Proposal, Vetoes},
     resolve,
@@ -21,7 +22,7 @@ use outrigger_store::Store;
 use outrigger_store_core::key::{Key, Revision};
 use outrigger_types::RecordKind;
 
-const EXPECTED: &str = "{\"revision\": 17} or {\"before_restore\": true}, optionally with `only`, `if_revision`, `message`, `dry_run` and `force`";
+const EXPECTED: &str = "{\"revision\": 17}, {\"before_restore\": true} or {\"restored\": true}, optionally with `only`, `if_revision`, `message`, `dry_run` and `force`";
 
 /// Handles the request.
 pub(super) async fn handle(
@@ -31,6 +32,7 @@ pub(super) async fn handle(
 ) -> Result<AdminResponse, Problem> {
     let describe = |body: &RevertRequest| match body.revision {
         Some(revision) => format!("to revision {revision}"),
+        None if body.restored => "to the restored state".to_owned(),
         None => "to before the restore".to_owned(),
     };
     proposal::handle(backend, store, request, EXPECTED, describe, |body| propose(backend, store, body)).await
@@ -41,22 +43,31 @@ async fn propose(
     store: &Store,
     request: RevertRequest,
 ) -> Result<Proposal, Problem> {
-    let message = bundle::validate_message(request.message.as_ref())?;
-    let (mut before_restore, mut doubt) = (None, None);
-    let (current, target) = match (request.revision, request.before_restore) {
-        (Some(revision), false) => {
-            let revision = resolve(store, Moment::At(Revision(revision))).await?;
-            (entries(store, resolve(store, Moment::Now).await?).await?, entries(store, revision).await?)
-        }
-        (None, true) => {
-            let found = before_restore::find(store, before_restore::recollect(backend).await?).await?;
-            (before_restore, doubt) = (Some(found.witnesses), found.doubt);
-            (found.current, found.target)
-        }
-        _ => return Err(Problem::bad_request(format!("expected {EXPECTED}"))),
-    };
-    let plan = plan(store, &request, current, target).await?;
-    let conflicts = plan.keys.first().zip(doubt).map(|(key, doubt)| Conflict::new(key.clone(), doubt));
+    let mut message = bundle::validate_message(request.message.as_ref())?;
+    if request.revision.is_none() {
+        let usual =
+            if request.restored { "the restored state is accepted" } else { "lost changes are taken over" };
+        message.get_or_insert_with(|| usual.to_owned());
+    }
+
+    let (plan, extra, conflicts, before_restore) =
+        match (request.revision, request.before_restore, request.restored) {
+            (Some(revision), false, false) => {
+                let revision = resolve(store, Moment::At(Revision(revision))).await?;
+                let current = entries(store, resolve(store, Moment::Now).await?).await?;
+                (plan(&request, current, entries(store, revision).await?)?, None, Vec::new(), None)
+            }
+            (None, true, false) | (None, false, true) => {
+                let Review { plan, record, conflicts, told } = review(backend, store, &request).await?;
+                (plan, Some(record), conflicts, Some(told))
+            }
+            _ => return Err(Problem::bad_request(format!("expected {EXPECTED}"))),
+        };
+    plan.validate()?;
+    ensure_unchanged(store, &request, &plan).await?;
+
+    // After a restore, the services that the entries name may not have found the store yet.
+    let unknown_names = if extra.is_some() { UnknownNames::Accepted } else { UnknownNames::Refused };
     let ends = RolloutsByKey::read(store).await?.ended_by(plan.keys.iter());
     let (document, to) =
         (SharedChange { ends, before_restore, ..plan.to_document() }, Some(plan.target.revision.0));
@@ -64,27 +75,38 @@ async fn propose(
     let mode = ApplyMode {
         is_dry_run: request.dry_run,
         is_forced: request.force,
-        unknown_names: UnknownNames::Refused,
+        unknown_names,
         vetoes: Vetoes::RejectionOrSilence,
     };
-    Ok(Proposal {
-        plan,
-        extra: None,
-        conflicts: Vec::from_iter(conflicts),
-        bundle,
-        document,
-        start: None,
-        mode,
-    })
+    Ok(Proposal { plan, extra, conflicts, bundle, document, start: None, mode })
 }
 
-/// Determines the differences, and checks that they can be reverted.
-async fn plan(
+async fn review(
+    backend: &Arc<dyn SharedBackend>,
     store: &Store,
     request: &RevertRequest,
-    current: Entries,
-    target: Entries,
-) -> Result<Plan, Problem> {
+) -> Result<Review, Problem> {
+    if request.restored {
+        if !request.only.is_empty() {
+            let detail = "the restored state is accepted as a whole; leave out `only`";
+            return Err(Problem::bad_request(detail));
+        }
+        return after_loss::accept(backend, store).await;
+    }
+
+    let is_selected =
+        |key: &Key| request.only.is_empty() || request.only.iter().any(|only| matches_selector(key, only));
+    let review = after_loss::take_over(backend, store, is_selected).await?;
+    ensure_selectors_match(request, &review.plan.current, &review.plan.target)?;
+    Ok(review)
+}
+
+/// Fails if a selector of `request` matches no entry.
+fn ensure_selectors_match(
+    request: &RevertRequest,
+    current: &Entries,
+    target: &Entries,
+) -> Result<(), Problem> {
     let all: HashSet<&Key> = current.items.keys().chain(target.items.keys()).collect();
     for only in &request.only {
         if !all.iter().any(|key| matches_selector(key, only)) {
@@ -100,6 +122,14 @@ async fn plan(
             return Err(Problem::not_found(detail));
         }
     }
+    Ok(())
+}
+
+/// Determines the differences.
+fn plan(request: &RevertRequest, current: Entries, target: Entries) -> Result<Plan, Problem> {
+    ensure_selectors_match(request, &current, &target)?;
+    let all: HashSet<&Key> = current.items.keys().chain(target.items.keys()).collect();
+
     // Canaries have advanced since. Reverting one with a route could send requests to an old version that no longer
     // runs.
     let is_default_key = |key: &Key| !key.as_str().starts_with(RecordKind::Canary.prefix());
@@ -112,8 +142,11 @@ async fn plan(
     let mut keys: Vec<Key> =
         all.into_iter().filter(|key| is_selected(key) && differs(key)).cloned().collect();
     keys.sort();
-    let plan = Plan { current, target, keys, race: Race::Fail };
-    plan.validate()?;
+    Ok(Plan { current, target, keys, race: Race::Fail })
+}
+
+/// Fails if an entry of `plan` was changed after the revision that the client has seen.
+async fn ensure_unchanged(store: &Store, request: &RevertRequest, plan: &Plan) -> Result<(), Problem> {
     if let Some(seen) = request.if_revision {
         let events = history(store, Revision(seen), plan.current.revision).await?;
         if let Some(event) = events.iter().rev().find(|event| plan.keys.contains(&event.key)) {
@@ -124,7 +157,7 @@ async fn plan(
             return Err(Problem::conflict(detail).with_revision(event.revision.0));
         }
     }
-    Ok(plan)
+    Ok(())
 }
 
 fn matches_selector(key: &Key, only: &str) -> bool {

@@ -152,6 +152,8 @@ fn store<'a>(found: &mut Findings<'a>, store: &'a Store) {
         };
         found.add(kind, if kind == StoreNotStarted { Fact::Unlisted } else { Fact::Quote(text) });
     }
+    found.add_if(StoreWritesLost, store.has_lost_writes);
+    found.add_names(SharedKept, &store.kept_entries);
     if store.stores.len() > 1 {
         found.add(StoreSplit, Fact::Stores(store));
     }

@@ -43,6 +43,7 @@ fn process(found: &mut Findings<'_>) {
     found.add_if(DescriptorsLow, process.lacks_descriptors);
     found.add_if(ListenerFull, process.has_full_listener);
     found.add_errors(ConfigurationRefused, &process.refused_configuration);
+    found.add_errors(FilesUnsaved, &process.unsaved_files);
     found.add_errors(SharedLeftOut, &process.rejected_entries);
     found.add_errors(SpanExportFailing, &process.span_export);
     found.add_names(RestartAwaited, &process.pending_restart);

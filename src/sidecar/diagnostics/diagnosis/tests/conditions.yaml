@@ -187,6 +187,11 @@ a full disk:
   seen: { process: { disks: [{ directory: /d, free: 100, size: 64000000 }] } }
   is: error disk-full
 
+a file that waits for the disk:
+  seen: { process: { unsaved_files: [{ subject: /d/trust.json, text: no space left }] } }
+  is: warning files-unsaved
+  says: [/d/trust.json]
+
 a small disk that is low:
   seen: { process: { disks: [{ directory: /d, free: 2000000, size: 64000000 }] } }
   is: warning disk-low
@@ -544,6 +549,16 @@ a stopped store:
 no space for the store:
   seen: { store: { disk: [full, no space] } }
   is: error store-disk-full
+
+entries that a restore has lost:
+  seen: { store: { kept_entries: [routes/a] } }
+  is: warning shared-kept
+  says: [routes/a, outrigger state revert before-restore, outrigger state revert restored]
+
+a store that went back in time:
+  seen: { store: { has_lost_writes: true } }
+  is: error store-writes-lost
+  says: [outrigger state revert before-restore]
 
 a directory in use:
   seen: { store: { disk: [in-use, it is locked] } }

@@ -152,6 +152,7 @@ impl<'a> Collector<'a> {
             container_stopped_at: running.capture.container_stopped_at,
             exposed_at: self.history.exposed_at,
             disks: self.history.disks.clone(),
+            unsaved_files: unsaved_files(),
             refused_configuration: running
                 .unreadable
                 .clone()
@@ -263,6 +264,11 @@ impl<'a> Collector<'a> {
 
 fn error(subject: &str, text: &str, since: Option<SystemTime>) -> Error {
     Error { subject: subject.to_owned(), text: text.to_owned(), since: since.map(unix) }
+}
+
+fn unsaved_files() -> Vec<Error> {
+    let failures = outrigger_rt::unsaved::failures().into_iter();
+    failures.map(|file| error(&file.path.display().to_string(), &file.error, Some(file.since))).collect()
 }
 
 fn first_lines(error: &str) -> String {

@@ -99,25 +99,30 @@ fn rollout(rollout: &RolloutNote) -> String {
 
 /// Formats the result of a revert, or of its dry run.
 pub(super) fn revert(SharedRevert { to, change }: &SharedRevert) -> String {
-    let witnesses = change.before_restore.as_ref().map(witnesses);
-    if change.items.is_empty() {
-        return match witnesses {
-            Some(witnesses) => {
-                format!("nothing to do: the members know of no change that the store lacks\n{witnesses}")
-            }
-            None => format!("nothing to do: the state equals revision {to}\n"),
-        };
-    }
-    let last = match change.written {
-        Some(written) => format!("\nreverted to revision {to}: revision {written}\n"),
-        None => format!("\nwould be reverted to revision {to}; current revision {}\n", change.revision),
-    };
     let effect = change.poll.as_ref().map(preview::format_effect).unwrap_or_default();
-    entries(&change.items) + &effect + &last + &witnesses.unwrap_or_default() + &objections(change, reason)
+    let differences = entries(&change.items) + &effect;
+    let last = match (&change.before_restore, change.written) {
+        (None, _) if change.items.is_empty() => {
+            return format!("nothing to do: the state equals revision {to}\n");
+        }
+        (None, Some(written)) => format!("\nreverted to revision {to}: revision {written}\n"),
+        (None, None) => {
+            format!("\nwould be reverted to revision {to}; current revision {}\n", change.revision)
+        }
+        (Some(told), _) if change.items.is_empty() && told.given_up.is_empty() => {
+            format!("nothing to do: the members know of no change that the store lacks\n{}", witnesses(told))
+        }
+        (Some(told), Some(written)) => format!("\nwritten: revision {written}\n{}", witnesses(told)),
+        (Some(told), None) => {
+            format!("\nnot written; current revision {}\n{}", change.revision, witnesses(told))
+        }
+    };
+    differences + &last + &objections(change, reason)
 }
 
 /// Says on whose word the state before a restore rests.
-fn witnesses(BeforeRestore { known_by, differing, unanswered, changed_since }: &BeforeRestore) -> String {
+fn witnesses(told: &BeforeRestore) -> String {
+    let BeforeRestore { known_by, differing, unanswered, changed_since, given_up } = told;
     let line = |(what, names): (&str, &Vec<String>)| {
         (!names.is_empty()).then(|| format!("{what}: {}\n", abridged(names)))
     };
@@ -126,6 +131,7 @@ fn witnesses(BeforeRestore { known_by, differing, unanswered, changed_since }: &
         ("had another state", differing),
         ("could not be asked", unanswered),
         ("changed since the restore, and left alone", changed_since),
+        ("members give up their newer version of", given_up),
     ];
     lines.into_iter().filter_map(line).collect()
 }

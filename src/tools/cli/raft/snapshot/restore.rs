@@ -170,7 +170,8 @@ fn text(restored: &Restored) -> String {
     }
     lines.push(
         "rules, routes and `kv` entries are those of the backup, so later deny rules are gone\n\
-         after the start, `outrigger state revert before-restore` takes over what the members knew; --dry-run shows it\n"
+         the members keep their newer rules: after the start, `outrigger state revert before-restore` takes them over, \
+         and `outrigger state revert restored` makes them follow the backup\n"
             .to_owned(),
     );
     lines.concat() + &format_recovered(&restored.store)

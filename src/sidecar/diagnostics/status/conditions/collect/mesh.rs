@@ -151,10 +151,13 @@ impl Collector<'_> {
         let (checked, age) =
             self.history.store_contact.unwrap_or((self.parts.state.started_mono, Duration::ZERO));
         let silence = store.progress().since_contact.unwrap_or(self.now.since(checked) + age);
+        let kept = self.running.memory.differences().map(|(key, _)| key.to_owned());
         let mut seen = Store {
             is_external: store.embedded().is_none(),
             external_error: store.external_failure().map(|errors| errors.to_string()),
             silent_seconds: silence.as_secs(),
+            kept_entries: kept.take(super::MAX_ITEMS).collect(),
+            has_lost_writes: self.running.memory.knows_of_loss(),
             ..Store::default()
         };
         if let Some(usage) = store.quorum().and_then(Quorum::status) {
