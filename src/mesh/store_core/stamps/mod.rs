@@ -60,7 +60,7 @@ impl Stamp {
     }
 
     /// Returns the key of the record with this stamp.
-    #[expect(clippy::missing_panics_doc, reason = "the text is always a valid key")]
+    #[expect(clippy::expect_used, reason = "the text is always a valid key")]
     pub fn key(self) -> Key {
         Key::new(&format!("{STAMPS_PREFIX}{:016x}", self.0)).expect("a short text of ASCII is a valid key")
     }

@@ -60,6 +60,14 @@ pub(super) async fn store(mesh: &Mesh, kind: &str, subject: &str) -> (String, St
         let stored = mesh.operate(&format!("GET /v1/kv?key={key}"), &Value::Null).await;
         return (key, stored["value"].as_str().expect("a text").to_owned());
     }
+    if kind == "outrigger/stamps/" {
+        // Only the leader writes these, with each change of a shared entry.
+        Box::pin(store(mesh, "policies/", subject)).await;
+        let listed = mesh.operate(&format!("GET /v1/kv?prefix={kind}"), &Value::Null).await;
+        let record = listed["items"].as_array().and_then(|items| items.last()).expect("a record");
+        let text = |field: &str| record[field].as_str().expect("a text").to_owned();
+        return (text("key"), text("value"));
+    }
     let (key, value) = example(kind, subject);
     // A write of a shared entry makes all sidecars work.
     let stored = mesh.admin(Party::Operator, &format!("GET /v1/kv?key={key}"), "").await.text();
