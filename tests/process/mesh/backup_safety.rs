@@ -118,10 +118,14 @@ async fn a_backup_that_would_lack_a_key_of_the_server_fails_unless_that_is_accep
     let outside = path_in(&safe, "gossip.key");
     fs::copy(server.path("gossip.key"), &outside).unwrap();
     server.edit(|text| text.replace(&server.path("gossip.key").display().to_string(), &outside));
+    let with_host = "\nservice:\n  tags: { host: \"${file:/proc/sys/kernel/hostname}\" }\n";
+    server.edit(|text| text.replace("\nservice:\n", with_host));
     let backup = path_in(&safe, "backup");
 
     let refused = server.run(&["raft", "snapshot", "save", &backup]).await;
-    assert!(refused.code == 1 && refused.text.contains(&outside), "{refused:?}");
+    // Only the key: the machine of a restore has a name of its own.
+    let only_the_key = format!("the backup would lack {outside} hint:");
+    assert!(refused.code == 1 && refused.text.contains(&only_the_key), "{refused:?}");
     assert!(!Path::new(&backup).exists());
 
     server.succeed(&["raft", "snapshot", "save", &backup, "--allow-incomplete"]).await;

@@ -72,6 +72,7 @@ pub(crate) fn collect(layout: &Layout, id: u64) -> Result<Collected, CollectErro
     }
     let owner = Owner::of(&fs::metadata(mesh_dir).map_err(unreadable)?);
     let mut needed = substituted.0.into_inner();
+    needed.retain(|path| !OF_EACH_MACHINE.iter().any(|own| path.starts_with(own)));
     needed.extend(named_paths(layout, &config));
     needed.push(mesh_dir.to_owned());
     let mut reader = Reader { layout, store_dir, owner, entries: BTreeMap::new(), omitted: BTreeSet::new() };
@@ -275,6 +276,8 @@ fn open(path: &Path) -> io::Result<fs::File> {
     OpenOptions::new().read(true).custom_flags(NO_FOLLOW).open(path)
 }
 
+/// A configuration may read the name of its machine there. The machine of a restore has its own.
+const OF_EACH_MACHINE: [&str; 4] = ["/proc", "/sys", "/etc/hostname", "/etc/machine-id"];
 /// A pass takes milliseconds, and a busy authority changes a few times a second.
 const MAX_PASSES: usize = 100;
 /// More than the largest state of an authority.
