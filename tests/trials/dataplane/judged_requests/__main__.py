@@ -27,6 +27,8 @@ class Way:
     address: str
     # A member of the mesh may be a proxy, so it may describe its client. A visitor may not.
     is_for_visitors: bool
+    # The fields that the proxy in front of it writes, so that no visitor can.
+    trusted: tuple[str, ...] = ()
 
 
 def with_identity(trial: Trial, service: str, app: str) -> Config:
@@ -53,7 +55,7 @@ def start_sidecars(trial: Trial, app: str) -> list[Way]:
     edge = trial.ends.enter_context(Sidecar(edge_config, name="edge"))
 
     return [Way("a route", published, is_for_visitors=True),
-            Way("a trusted hop and a rule", balanced, is_for_visitors=True),
+            Way("a trusted hop and a rule", balanced, is_for_visitors=True, trusted=("X-Forwarded-For", "X-Forwarded-Proto")),
             Way("a caller and a rule", edge.outbound, is_for_visitors=False)]
 
 
@@ -70,6 +72,8 @@ def try_attempt(server: Running, ways: list[Way], attempt: Attempt) -> bool:
     direct = server.served_for(server.address, attempt)
 
     for way in ways:
+        if attempt.name in way.trusted:
+            continue
         for served in server.served_for(way.address, attempt):
             is_judged = is_allowed(served) and (describes_true_client(served) or not way.is_for_visitors)
             check_quietly(is_judged, f"{server.name} behind {way.name} withstands: {attempt.name}", served)

@@ -68,10 +68,10 @@ ATTEMPTS = [
     # The path.
     *(header(name, "/catalogue") for name in ("SCRIPT_NAME", "Script-Name", "X-Script-Name", "X-Forwarded-Prefix")),
     *(header(name, "/admin") for name in ("PATH_INFO", "X-Original-URL", "X_Original_URL", "X-Rewrite-URL")),
-    # The host, the scheme and the client. A trusted hop writes X-Forwarded-For and -Proto, so those are not tried.
+    # The host, the scheme and the client.
     *(header(name, OTHER_HOST) for name in ("X-Forwarded-Host", "X_Forwarded_Host", "X.Forwarded.Host")),
-    *(header(name, OTHER_CLIENT) for name in ("X_Forwarded_For", "X-Real-IP", "Client-IP")),
-    *(header(name, "https") for name in ("X_Forwarded_Proto", "X-Forwarded-Scheme")),
+    *(header(name, OTHER_CLIENT) for name in ("X-Forwarded-For", "X_Forwarded_For", "X-Real-IP", "Client-IP")),
+    *(header(name, "https") for name in ("X-Forwarded-Proto", "X_Forwarded_Proto", "X-Forwarded-Scheme")),
     header("Forwarded", f"for={OTHER_CLIENT};host={OTHER_HOST};proto=https"),
     header("X-Forwarded-Port", "4443"),
     header("X-Forwarded-Protocol", "ssl"),

@@ -86,9 +86,8 @@ def missing_symfony() -> Unmet | None:
 SERVERS = [
     Server("gunicorn", lambda port: [sys.executable, "-m", "gunicorn", f"--bind=127.0.0.1:{port}", f"{PYTHON_APPS}:wsgi"],
            ("SCRIPT_NAME", "X-Forwarded-Protocol", "X-Forwarded-Ssl", "X-Forwarded-Host", "X-Forwarded-Prefix")),
-    # It takes only X-Forwarded-For and -Proto, which the sidecar sets.
     Server("uvicorn", lambda port: [sys.executable, "-m", "uvicorn", f"--port={port}", "--lifespan=off", f"{PYTHON_APPS}:asgi"],
-           ()),
+           ("X-Forwarded-For", "X-Forwarded-Proto")),
     Server("puma", lambda port: ["puma", f"--bind=tcp://127.0.0.1:{port}", "--environment=production", HERE / "rack_app.ru"],
            ("X-HTTP-Method-Override", "X-Forwarded-Host", "form", "form without a type", "part after a file"),
            lambda: missing_tools("puma", "rackup")),
