@@ -215,6 +215,7 @@ PARTS: dict[str, list[Entry]] = {
 # Programs that are in no part, with the reason. A package stands for all of its modules.
 NOT_TRIALS = {
     "dataplane.applications": "servers and clients for trials",
+    "dataplane.judged_requests.python_apps": "applications for a trial",
     "dataplane.troubles.app": "an application for trials",
     "dataplane.troubles.bad_clients": "clients for trials",
     "dataplane.troubles.shared_app": "an application for trials",
