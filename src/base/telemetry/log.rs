@@ -30,7 +30,7 @@ use super::{
     LogFormat, LogParams,
     output::{Destination, Output, Pace},
 };
-use outrigger_types::is_unsafe_char;
+use outrigger_types::sanitise_json;
 
 /// Target of the audit log (who changed what); no level disables it.
 pub const AUDIT: &str = "outrigger::audit";
@@ -150,7 +150,7 @@ where
     F: Fn(Importance) -> W + Send + Sync + 'static,
 {
     let (filter, handle) = reload::Layer::new(parse(&params.level)?);
-    let writer = OneLine(make);
+    let writer = OneLine(make, params.format);
     let lines = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(writer);
     let lines = match params.format {
         LogFormat::Json => lines.json().event_format(json::JsonLine).boxed(),
@@ -213,44 +213,33 @@ impl LogHandle {
 }
 
 /// Creates writers that keep each event on one line.
-struct OneLine<F>(F);
+struct OneLine<F>(F, LogFormat);
 
 impl<'a, W: Write, F: Fn(Importance) -> W> MakeWriter<'a> for OneLine<F> {
     type Writer = OneLineWriter<W>;
 
     fn make_writer(&'a self) -> OneLineWriter<W> {
-        OneLineWriter((self.0)(Importance::Minor))
+        OneLineWriter((self.0)(Importance::Minor), self.1)
     }
 
     fn make_writer_for(&'a self, event: &Metadata<'_>) -> OneLineWriter<W> {
         let is_major = *event.level() == Level::ERROR || event.target() == AUDIT;
-        OneLineWriter((self.0)(if is_major { Importance::Major } else { Importance::Minor }))
+        OneLineWriter((self.0)(if is_major { Importance::Major } else { Importance::Minor }), self.1)
     }
 }
 
 /// Receives a whole event and escapes misleading characters in it: an error message from a peer must neither start a
 /// new line nor send control sequences to the terminal.
-struct OneLineWriter<W>(W);
+struct OneLineWriter<W>(W, LogFormat);
 
 impl<W: Write> Write for OneLineWriter<W> {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(event);
-        let body = text.strip_suffix('\n').unwrap_or(&text);
-        if body.chars().any(is_unsafe_char) {
-            let mut clean = String::with_capacity(text.len() + 16);
-            for character in body.chars() {
-                match character {
-                    control if control.is_control() => clean.extend(control.escape_default()),
-                    // Escaped as in JSON, because the line may be JSON.
-                    other if is_unsafe_char(other) => clean.push_str(&format!("\\u{:04x}", u32::from(other))),
-                    other => clean.push(other),
-                }
-            }
-            clean.push('\n');
-            self.0.write_all(clean.as_bytes())?;
-        } else {
-            self.0.write_all(event)?;
-        }
+        let line = match self.1 {
+            LogFormat::Json => sanitise_json(&text),
+            LogFormat::Text => text::escape(&text),
+        };
+        self.0.write_all(line.as_bytes())?;
         Ok(event.len())
     }
 
@@ -367,6 +356,23 @@ mod tests {
         assert_eq!(read["why"], "a\n\"b\"");
         let (ts, timestamp) = (read["ts"].as_str().unwrap(), read["timestamp"].as_str().unwrap());
         assert!(ts.len() == 24 && timestamp.starts_with(&ts[..23]), "{text}");
+    }
+
+    #[test]
+    fn a_json_event_stays_json_whatever_characters_its_values_have() {
+        let name: String = ('\0'..='\u{a0}').chain(['\u{2028}', '\u{202e}', '\u{feff}']).collect();
+        let text = logged(LogFormat::Json, |_| {
+            let _span = tracing::info_span!("call", peer = name.as_str()).entered();
+            info!(target: AUDIT, name, shown = %name, list = ?[&name], "{name}");
+        });
+
+        let read: serde_json::Value = serde_json::from_str(&text).unwrap();
+        for value in
+            [&read["name"], &read["shown"], &read["list"][0], &read["message"], &read["spans"][0]["peer"]]
+        {
+            assert_eq!(*value, name);
+        }
+        assert!(!text.trim_end().chars().any(outrigger_types::is_unsafe_char), "{text:?}");
     }
 
     #[test]

@@ -40,7 +40,7 @@ pub use collect_map::CollectMap;
 pub use decode::{EncodingError, decode_text, secret_line};
 pub use endpoint_state::{Circuit, EjectionCause, EndpointState, RESTART_TIMEOUT, TripCause};
 pub use error_chain::error_chain;
-pub use features::{ALL_FEATURES, BASIC_FEATURES, FEATURES, KEYS_OF_0_6};
+pub use features::{ALL_FEATURES, BASIC_FEATURES, FEATURES, KEYS_OF_0_6, RELEASE_0_7};
 pub use flag::{Direction, Flag, Hop, RetryDenied};
 pub use grpc::GrpcStatus;
 pub use idempotency_key::{IDEMPOTENCY_KEY, InvalidKey, idempotency_key};
@@ -54,7 +54,7 @@ pub use proxy_version::ProxyVersion;
 pub use public_ip::is_public_ip;
 pub use readable::{counted, short_duration};
 pub use record_kind::{RecordKind, UnknownNames};
-pub use sanitise::{is_unsafe_char, sanitise_char};
+pub use sanitise::{is_unsafe_char, sanitise_char, sanitise_json, sanitise_lines};
 pub use secret::Secret;
 pub use shown_path::{public_path, shown_path};
 pub use tags::{

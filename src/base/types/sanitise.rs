@@ -1,6 +1,8 @@
 //! Characters that change how the text around them is displayed: terminal control characters, bidirectional controls
 //! and invisible characters. They are replaced in text from external sources before it is displayed.
 
+use std::{borrow::Cow, fmt::Write as _};
+
 /// Whether a character affects how other text is displayed.
 pub fn is_unsafe_char(character: char) -> bool {
     character.is_control()
@@ -17,6 +19,34 @@ pub fn sanitise_char(character: char) -> char {
         other if is_unsafe_char(other) => char::REPLACEMENT_CHARACTER,
         other => other,
     }
+}
+
+/// Replaces the misleading characters of a text, but keeps its lines and tabs.
+pub fn sanitise_lines(text: &str) -> String {
+    text.chars()
+        .map(|character| if matches!(character, '\n' | '\t') { character } else { sanitise_char(character) })
+        .collect()
+}
+
+/// Escapes the misleading characters that a valid JSON document may have in its strings, such as DEL and U+009B. The document
+/// keeps its meaning.
+pub fn sanitise_json(document: &str) -> Cow<'_, str> {
+    // Those below the space are escaped in strings already, so they are white space between values.
+    let needs_escape = |character: char| character > ' ' && is_unsafe_char(character);
+    if !document.chars().any(needs_escape) {
+        return Cow::Borrowed(document);
+    }
+
+    let mut escaped = String::with_capacity(document.len());
+    for character in document.chars() {
+        if needs_escape(character) {
+            // All of them have four digits (RFC 8259 §7). Writing to a string cannot fail.
+            let _ = write!(escaped, "\\u{:04x}", u32::from(character));
+        } else {
+            escaped.push(character);
+        }
+    }
+    Cow::Owned(escaped)
 }
 
 #[cfg(test)]

@@ -211,7 +211,7 @@ impl Findings {
         let counts = if counts.is_empty() { "ok".to_owned() } else { counts.join(", ") };
         let more = if self.dropped == 0 { String::new() } else { format!(" and {} more", self.dropped) };
         let settings = self.settings.as_ref().map(|(name, _)| format!(" with {name}")).unwrap_or_default();
-        format!("{}{settings}: {counts}{more}", self.file)
+        format!("{}{settings}: {counts}{more}", self.file).chars().map(sanitise_char).collect()
     }
 
     /// Returns the findings as one document, for tools.

@@ -154,6 +154,11 @@ pub fn main() -> ExitCode {
             note_text(&error.to_string());
             return ExitCode::from(exit::FAILED);
         }
+        // It repeats arguments, which must not reach the terminal as they are.
+        Err(error) if error.use_stderr() => {
+            note_text(&error.to_string());
+            return ExitCode::from(exit::USAGE);
+        }
         Err(error) => error.exit(),
     };
     // These commands log the warnings themselves.

@@ -9,7 +9,7 @@ use std::{
 use serde::Serialize;
 
 use super::exit;
-use outrigger_types::sanitise_char;
+use outrigger_types::{sanitise_char, sanitise_json, sanitise_lines};
 
 /// Output format.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +25,10 @@ impl Output {
     pub fn format<T: Serialize>(self, document: &T, text: impl FnOnce(&T) -> String) -> String {
         match self {
             Self::Text => text(document),
-            Self::Json => format!("{:#}\n", serde_json::to_value(document).unwrap_or_default()),
+            Self::Json => {
+                let json = format!("{:#}\n", serde_json::to_value(document).unwrap_or_default());
+                sanitise_json(&json).into_owned()
+            }
         }
     }
 
@@ -60,10 +63,11 @@ pub fn note(line: impl fmt::Display) {
     note_text(&format!("{line}\n"));
 }
 
-/// Like [`note`], for a text with its newlines.
+/// Like [`note`], for a text with its newlines. Notes repeat arguments and the words of other machines, so they keep no character
+/// that a terminal would obey.
 pub fn note_text(text: &str) {
     // There is no other place to report a failure. `eprint!` would panic, and so change the exit code.
-    let _ = io::stderr().write_all(text.as_bytes());
+    let _ = io::stderr().write_all(sanitise_lines(text).as_bytes());
 }
 
 #[cfg(test)]
@@ -72,10 +76,11 @@ mod tests {
 
     #[test]
     fn a_report_cannot_send_commands_to_the_terminal() {
-        let leader = "web-1\u{1b}[2J\r";
+        let leader = "web-1\u{1b}[2J\u{9b}";
         let format =
             |output: Output| output.format_report(&leader, |leader| format!("led by {leader}\nready\n"));
         assert_eq!(format(Output::Text), "led by web-1 [2J \nready\n");
         assert_eq!(serde_json::from_str::<String>(&format(Output::Json)).unwrap(), leader);
+        assert!(format(Output::Json).is_ascii());
     }
 }

@@ -534,7 +534,7 @@ async fn members_are_listed_in_json_with_all_their_fields() {
         "accusers": [],
         "zone": "a",
         "version": env!("CARGO_PKG_VERSION"),
-        "tags": { "outrigger.features": "hash-by-node r6", "outrigger.metrics": "none", "version": "v2", "zone": "a" },
+        "tags": { "outrigger.features": "hash-by-node r6 r7", "outrigger.metrics": "none", "version": "v2", "zone": "a" },
         "weight": 3,
         "health": "unchecked",
         "draining": false,

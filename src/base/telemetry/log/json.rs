@@ -2,7 +2,8 @@
 
 use std::fmt::{self, Debug};
 
-use serde_json::Value;
+use serde::Serializer as _;
+use serde_json::{Map, Value};
 use tracing::{
     Event, Subscriber,
     field::{Field, Visit},
@@ -37,63 +38,67 @@ where
         SystemTime.format_time(&mut Writer::new(&mut now))?;
         let ts = now.get(..TIMESTAMP_LEN).unwrap_or(&now);
         let meta = event.metadata();
-        write!(out, "{{\"ts\":\"{ts}Z\",\"timestamp\":\"{now}\",\"level\":\"{}\"", meta.level())?;
-        let mut fields = Fields { out: &mut out, result: Ok(()) };
-        event.record(&mut fields);
-        fields.result?;
-        write!(out, ",\"target\":{}", Value::from(super::targets::shown(meta.target())))?;
+        let mut members = Members(vec![
+            ("ts", format!("{ts}Z").into()),
+            ("timestamp", now.as_str().into()),
+            ("level", meta.level().as_str().into()),
+        ]);
+        event.record(&mut members);
+        members.0.push(("target", super::targets::shown(meta.target()).into()));
+
         // Only libraries create spans.
-        for (index, span) in ctx.event_scope().into_iter().flat_map(Scope::from_root).enumerate() {
-            out.write_str(if index == 0 { ",\"spans\":[" } else { "," })?;
+        let mut spans = Vec::new();
+        for span in ctx.event_scope().into_iter().flat_map(Scope::from_root) {
             let extensions = span.extensions();
             let fields = extensions.get::<FormattedFields<N>>().map_or("", |fields| fields.fields.as_str());
-            let fields = fields.trim_start_matches('{').trim_end_matches('}');
-            let comma = if fields.is_empty() { "" } else { "," };
-            write!(out, "{{\"name\":{}{comma}{fields}}}", Value::from(span.name()))?;
+            let mut object: Map<String, Value> = serde_json::from_str(fields).unwrap_or_default();
+            object.insert("name".to_owned(), span.name().into());
+            spans.push(Value::Object(object));
         }
-        out.write_str(if ctx.event_scope().is_some() { "]}\n" } else { "}\n" })
+        if !spans.is_empty() {
+            members.0.push(("spans", spans.into()));
+        }
+
+        let mut line = Vec::new();
+        serde_json::Serializer::new(&mut line).collect_map(members.0).map_err(|_| fmt::Error)?;
+        writeln!(out, "{}", String::from_utf8_lossy(&line))
     }
 }
 
-struct Fields<'a, 'w> {
-    out: &'a mut Writer<'w>,
-    result: fmt::Result,
-}
+/// The members of a line. A list keeps them in the order in which people read them.
+struct Members(Vec<(&'static str, Value)>);
 
-impl Fields<'_, '_> {
-    fn write(&mut self, field: &Field, value: &Value) {
-        if self.result.is_ok() {
-            let name = field.name().trim_start_matches("r#");
-            self.result = write!(self.out, ",{}:{value}", Value::from(name));
-        }
+impl Members {
+    fn add(&mut self, field: &Field, value: Value) {
+        self.0.push((field.name().trim_start_matches("r#"), value));
     }
 }
 
-impl Visit for Fields<'_, '_> {
+impl Visit for Members {
     fn record_f64(&mut self, field: &Field, value: f64) {
-        self.write(field, &value.into());
+        self.add(field, value.into());
     }
 
     fn record_i64(&mut self, field: &Field, value: i64) {
-        self.write(field, &value.into());
+        self.add(field, value.into());
     }
 
     fn record_u64(&mut self, field: &Field, value: u64) {
-        self.write(field, &value.into());
+        self.add(field, value.into());
     }
 
     fn record_bool(&mut self, field: &Field, value: bool) {
-        self.write(field, &value.into());
+        self.add(field, value.into());
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.write(field, &value.into());
+        self.add(field, value.into());
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         let text = format!("{value:?}");
         let value = parse_list(value, &text).unwrap_or(Value::String(text));
-        self.write(field, &value);
+        self.add(field, value);
     }
 }
 

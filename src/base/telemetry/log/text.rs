@@ -1,6 +1,6 @@
 //! Text format of the log: time, level, spans, target and fields.
 
-use std::fmt;
+use std::{borrow::Cow, fmt};
 
 use tracing::{Event, Subscriber};
 use tracing_subscriber::{
@@ -13,6 +13,7 @@ use tracing_subscriber::{
 };
 
 use super::targets;
+use outrigger_types::is_unsafe_char;
 
 /// Writes an event like the default format of `tracing-subscriber`, which cannot show another target.
 pub(super) struct TextLine;
@@ -41,4 +42,22 @@ where
         ctx.format_fields(out.by_ref(), event)?;
         writeln!(out)
     }
+}
+
+/// Escapes the misleading characters of a `line`, apart from the line break at its end.
+pub(super) fn escape(line: &str) -> Cow<'_, str> {
+    let body = line.strip_suffix('\n').unwrap_or(line);
+    if !body.chars().any(is_unsafe_char) {
+        return Cow::Borrowed(line);
+    }
+
+    let mut escaped = String::with_capacity(line.len());
+    for character in body.chars() {
+        if is_unsafe_char(character) {
+            escaped.extend(character.escape_default());
+        } else {
+            escaped.push(character);
+        }
+    }
+    Cow::Owned(escaped + "\n")
 }

@@ -8,7 +8,8 @@ use std::{
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
 use outrigger_types::{
-    ADDRESS_TAGS, ALT_ADDRESS, DISPOSABLE_TAG, FEATURES, KEYS_OF_0_6, OPEN_PORTS, PORTS_TAG, TRUST_TAG, Tags,
+    ADDRESS_TAGS, ALT_ADDRESS, DISPOSABLE_TAG, FEATURES, KEYS_OF_0_6, OPEN_PORTS, PORTS_TAG, RELEASE_0_7,
+    TRUST_TAG, Tags,
 };
 
 /// Maximum length of a node name, a service name, and the name or value of a tag, in bytes.
@@ -89,6 +90,11 @@ impl Facts {
     /// Whether it runs release 0.6 or a later one.
     pub fn knows_release_0_6(&self) -> bool {
         self.tags.get(FEATURES).is_some_and(|all| all.split(' ').any(|one| one == KEYS_OF_0_6))
+    }
+
+    /// Whether it runs release 0.7 or a later one.
+    pub fn knows_release_0_7(&self) -> bool {
+        self.tags.get(FEATURES).is_some_and(|all| all.split(' ').any(|feature| feature == RELEASE_0_7))
     }
 
     /// Checks that the member's release can share a mesh with this one.

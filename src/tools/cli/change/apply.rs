@@ -244,7 +244,7 @@ fn print_result(
         Confirmed { response, applied_by: confirm(&located, &args.admin, args.wait, args.output) };
     if args.watch && args.output == Output::Json {
         // One document per line.
-        print_text(&format!("{}\n", sorted(&confirmed)));
+        print_text(&outrigger_types::sanitise_json(&format!("{}\n", sorted(&confirmed))));
     } else {
         args.output
             .print(&confirmed, |_| state::entries(&response.items) + &summary(response, files, args.force));

@@ -25,7 +25,7 @@ use outrigger_config::{MASK, Record, shared_yaml};
 use outrigger_console::{
     admin::{AdminArgs, QueryArgs, percent_encode},
     failure::Failure,
-    output::{note, print_text},
+    output::{Output, note, print_text},
 };
 use outrigger_rt::clock;
 
@@ -236,7 +236,7 @@ fn at(args: &AtArgs) -> Result<(), Failure> {
         note("warning: values of headers are masked for this user, so do not apply this output");
     }
     print_text(&match args.output {
-        StateFormat::Json => format!("{:#}\n", sorted(&response)),
+        StateFormat::Json => Output::Json.format(&sorted(&response), |_| String::new()),
         StateFormat::Yaml => {
             let records: Vec<Record> = response.items.iter().filter_map(record).collect();
             format!("# revision {}\n{}", response.revision, shared_yaml(&records))
