@@ -53,6 +53,8 @@ pub enum Credential {
 pub enum OtherCredentials {
     /// Run the request as that of another user.
     Run,
+    /// Reject it if it is the same request, and the credentials do not name another user. Otherwise run it.
+    RefuseRepetition,
     /// Reject it.
     Refuse,
 }

@@ -148,7 +148,7 @@ pub(super) const IDEMPOTENCY: IdempotencyParams = IdempotencyParams {
     without_store: WithoutStore::Refuse,
     scope: KeyScope::User,
     credentials: Vec::new(),
-    other_credentials: OtherCredentials::Run,
+    other_credentials: OtherCredentials::RefuseRepetition,
 };
 pub(super) const FAULT: FaultParams =
     FaultParams { delay: None, abort: None, percent: Percent::ALL, headers: false };

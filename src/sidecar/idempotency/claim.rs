@@ -9,6 +9,7 @@ use data_encoding::HEXLOWER;
 use crate::{
     credentials::User,
     flat::FlatEntry,
+    guard,
     names::{self, Hash},
     record::{Instance, Record, State},
     versions::Versions,
@@ -25,7 +26,7 @@ use outrigger_store_core::{
 
 /// What a request needs to know and to write before it may run.
 pub(crate) struct Claim {
-    /// The records come first.
+    /// A record comes first.
     entries: Vec<Entry>,
     /// The record while the request runs.
     record: Record,
@@ -54,6 +55,10 @@ enum Role {
     Record,
     /// Where the record was written before a canary made this service, or its caller, a version of another one.
     FormerRecord,
+    /// The [guard](crate::guard) of the request, under the names of the record.
+    Guard,
+    /// The guard under the names of a former record.
+    FormerGuard,
     /// Where a version of this service has its marker, or a record of release 0.2.0.
     Flat,
 }
@@ -61,6 +66,8 @@ enum Role {
 /// An earlier request with the same key.
 pub(crate) struct Earlier<'a> {
     pub(crate) key: &'a Key,
+    /// The ID of its record.
+    pub(crate) id: &'a str,
     pub(crate) revision: Revision,
     /// Its state, or why this request is no repetition of it.
     pub(crate) state: Result<State, Refusal>,
@@ -85,19 +92,25 @@ impl Claim {
         now: u64,
     ) -> Option<Self> {
         let IdempotentRequest { key, service, host, method, target, body, params, .. } = request;
-        let (caller, identity, proof) = client(request);
-        let name = |service, caller| {
-            let user = identity.as_ref().map_or(&[][..], |identity| identity);
-            names::record(service, key, host.as_deref().unwrap_or_default(), caller, user)
-        };
+        let Client { caller, identity, proof, lasting } = Client::of(request);
+        let fingerprint = names::sha256([method.as_str().as_bytes(), target.as_bytes(), body]);
         let (services, callers) = (versions.originals(service), versions.originals(caller));
+
+        let host_name = host.as_deref().unwrap_or_default();
+        let user = identity.as_ref().map_or(&[][..], |identity| identity);
         let mut roles: Vec<(String, Role)> = Vec::new();
-        for one in services.iter().copied().chain([&**service]) {
-            for other in callers.iter().copied().chain([caller]) {
-                let is_original = services.contains(&one) && callers.contains(&other);
-                roles.push((name(one, other), if is_original { Role::Record } else { Role::FormerRecord }));
+        for version in services.iter().copied().chain([&**service]) {
+            for caller in callers.iter().copied().chain([caller]) {
+                let is_original = services.contains(&version) && callers.contains(&caller);
+                let record = names::record(version, key, host_name, caller, user);
+                roles.push((record, if is_original { Role::Record } else { Role::FormerRecord }));
+                if let Some(lasting) = &lasting {
+                    let guard = names::guard(version, key, host_name, caller, lasting, &fingerprint);
+                    roles.push((guard, if is_original { Role::Guard } else { Role::FormerGuard }));
+                }
             }
         }
+
         // A caller may follow a canary that was removed, and send the repetition to the service that it asked for.
         let called = Some(&*request.called).filter(|called| host.is_none() && is_version_of(called, service));
         for version in versions.all(service).into_iter().chain(called) {
@@ -111,7 +124,6 @@ impl Claim {
         let related = if host.is_some() { versions.all(service) } else { versions.connected(service) };
         let closed =
             related.into_iter().chain(called).filter(|one| !open.contains(one)).map(str::to_owned).collect();
-        let fingerprint = names::sha256([method.as_str().as_bytes(), target.as_bytes(), body]);
         Some(Self {
             entries: entries.collect::<Option<_>>()?,
             record: Record {
@@ -181,11 +193,20 @@ impl Claim {
         self.entries.iter().filter(|entry| self.stranger(entry).is_none()).filter_map(
             |Entry { key, role, found }| {
                 let found = found.as_ref()?;
-                let state = match role {
-                    Role::Record | Role::FormerRecord => self.judge_record(&found.value),
-                    Role::Flat => self.judge_flat(&found.value)?,
+                let own_id = names::id(key.as_str());
+                let (id, state) = match role {
+                    Role::Record | Role::FormerRecord => (own_id, self.judge_record(&found.value)),
+                    Role::Guard | Role::FormerGuard => {
+                        let guarded = guard::record_id(&found.value).unwrap_or(own_id);
+                        // A record of this user speaks for itself.
+                        if self.record_ids().any(|id| id == guarded) {
+                            return None;
+                        }
+                        (guarded, Err(Refusal::CredentialsChanged))
+                    }
+                    Role::Flat => (own_id, self.judge_flat(&found.value)?),
                 };
-                Some(Earlier { key, revision: found.modified, state })
+                Some(Earlier { key, id, revision: found.modified, state })
             },
         )
     }
@@ -194,8 +215,8 @@ impl Claim {
     /// `state`, the key is free again.
     pub(crate) fn settle(&self, revision: Revision, state: Option<&State>, markers: Markers) -> Transaction {
         let own = self.entries.iter().filter(|entry| match entry.role {
-            Role::Record => true,
-            Role::FormerRecord => false,
+            Role::Record | Role::Guard => true,
+            Role::FormerRecord | Role::FormerGuard => false,
             Role::Flat => matches!(markers, Markers::Unchanged) && !entry.is_shared(),
         });
         let then = match state {
@@ -218,7 +239,8 @@ impl Claim {
         let value = |entry: &Entry| -> Option<Bytes> {
             match entry.role {
                 Role::Record => Some(encoded.clone()),
-                Role::FormerRecord => None,
+                Role::Guard => self.record_ids().next().map(guard::encode),
+                Role::FormerRecord | Role::FormerGuard => None,
                 Role::Flat => {
                     // A marker for several users has no one state.
                     let is_own = matches!(markers, Markers::Unchanged) && !entry.is_shared();
@@ -231,6 +253,13 @@ impl Claim {
             Some(Operation::Put { key: entry.key.clone(), value: value(entry)?, stay: self.lifetime })
         };
         self.entries.iter().filter_map(put).collect()
+    }
+
+    /// The IDs under which this user may have a record. The first is that of one which this claim writes.
+    fn record_ids(&self) -> impl Iterator<Item = &str> {
+        let records =
+            self.entries.iter().filter(|entry| matches!(entry.role, Role::Record | Role::FormerRecord));
+        records.map(|entry| names::id(entry.key.as_str()))
     }
 
     fn judge_record(&self, value: &[u8]) -> Result<State, Refusal> {
@@ -273,16 +302,33 @@ impl Entry {
     }
 }
 
-/// Returns the caller and the user that name the record, as far as the scope has them, and the proof.
-fn client(request: &IdempotentRequest) -> (&str, Option<Hash>, Hash) {
-    let IdempotentRequest { key, headers, verified, params, .. } = request;
-    let caller = request.caller.as_deref().unwrap_or_default();
-    match params.scope {
-        KeyScope::Service => ("", None, Hash::default()),
-        KeyScope::Caller => (caller, None, Hash::default()),
-        KeyScope::User => {
-            let User { identity, proof } = User::of(key, headers, verified.as_deref(), &params.credentials);
-            (caller, (params.other_credentials == OtherCredentials::Run).then_some(identity), proof)
+/// Who has sent a request, as far as the scope of its key cares.
+#[derive(Default)]
+struct Client<'r> {
+    caller: &'r str,
+    /// The user in the name of the record.
+    identity: Option<Hash>,
+    proof: Hash,
+    /// The user in the name of the guard; `None` if the request needs none.
+    lasting: Option<Hash>,
+}
+
+impl<'r> Client<'r> {
+    fn of(request: &'r IdempotentRequest) -> Self {
+        let IdempotentRequest { key, headers, verified, params, .. } = request;
+        let caller = request.caller.as_deref().unwrap_or_default();
+        match params.scope {
+            KeyScope::Service => return Self::default(),
+            KeyScope::Caller => return Self { caller, ..Self::default() },
+            KeyScope::User => {}
+        }
+
+        let User { identity, proof, lasting } =
+            User::of(key, headers, verified.as_deref(), &params.credentials);
+        match params.other_credentials {
+            OtherCredentials::Run => Self { caller, identity: Some(identity), proof, lasting: None },
+            OtherCredentials::RefuseRepetition => Self { caller, identity: Some(identity), proof, lasting },
+            OtherCredentials::Refuse => Self { caller, identity: None, proof, lasting: None },
         }
     }
 }

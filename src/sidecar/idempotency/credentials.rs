@@ -20,6 +20,8 @@ pub struct User {
     pub identity: Hash,
     /// Everything that may have authenticated the request.
     pub proof: Hash,
+    /// The part of `identity` that stays when a token or a session is renewed; `None` if all of it does.
+    pub lasting: Option<Hash>,
 }
 
 impl User {
@@ -42,7 +44,11 @@ impl User {
         // Browsers change cookies all the time, so those of unknown purpose count only if nothing else does.
         let has_credential = identity.clone().next().is_some();
         let proof = clues.iter().filter(|clue| clue.kind != Kind::OtherCookie || !has_credential);
-        Self { identity: digest(key, identity), proof: digest(key, proof) }
+
+        // A request without a name may also get its first session between two attempts.
+        let may_change = strongest != Some(Kind::Name) || identity.clone().any(|clue| clue.is_renewable);
+        let lasting = may_change.then(|| digest(key, identity.clone().filter(|clue| !clue.is_renewable)));
+        Self { identity: digest(key, identity), proof: digest(key, proof), lasting }
     }
 }
 
@@ -53,6 +59,8 @@ struct Clue {
     /// The header or cookie.
     source: String,
     value: Vec<u8>,
+    /// Whether it is an opaque token or a session, which one user may replace by another.
+    is_renewable: bool,
 }
 
 /// How a clue identifies a user. Of names, tokens and sessions, only the first kind that a request has does: the later
@@ -86,12 +94,14 @@ fn clues(headers: &HeaderMap, verified: Option<&Claims>, configured: &[Credentia
         _ => configured.contains(&credential).then_some(Kind::Name),
     };
     let mut clues = BTreeSet::new();
-    let mut add = |kind, source: &str, value: &[u8]| {
+    let mut add = |kind, source: &str, value: &[u8], is_renewable| {
         // Anybody can write a name into a token, so the token itself stays part of the proof.
         let name = (Kind::Name..=Kind::LikelySession).contains(&kind).then(|| claimed_name(value)).flatten();
         let kind = if name.is_some() { Kind::Secret } else { kind };
-        clues.extend(name.map(|value| Clue { kind: Kind::Name, source: source.to_owned(), value }));
-        clues.insert(Clue { kind, source: source.to_owned(), value: value.to_vec() });
+        if let Some(value) = name {
+            clues.insert(Clue { kind: Kind::Name, source: source.to_owned(), value, is_renewable: false });
+        }
+        clues.insert(Clue { kind, source: source.to_owned(), value: value.to_vec(), is_renewable });
     };
     for (name, value) in headers {
         let is_verified = name == header::AUTHORIZATION && verified.is_some();
@@ -104,7 +114,7 @@ fn clues(headers: &HeaderMap, verified: Option<&Claims>, configured: &[Credentia
                 // The scheme has no case (RFC 9110 §11.1).
                 value[..end].make_ascii_lowercase();
             }
-            add(kind, name.as_str(), &value);
+            add(kind, name.as_str(), &value, is_renewable_header(name));
         }
     }
     let cookies =
@@ -113,7 +123,10 @@ fn clues(headers: &HeaderMap, verified: Option<&Claims>, configured: &[Credentia
         let (name, value) = split_once(cookie, b'=').unwrap_or((b"", cookie));
         let name = String::from_utf8_lossy(name);
         if let Some(kind) = kind(Credential::Cookie(name.to_string()), Some(cookie_kind(&name))) {
-            add(kind, &format!("cookie:{name}"), value);
+            let is_session = matches!(cookie_kind(&name), Kind::Session | Kind::LikelySession);
+            // `uid` is named like a session, but in `credentials` it is taken for the name of a user.
+            let names_user = kind == Kind::Name && USER_HEADERS.contains(&&*name.replace('_', "-"));
+            add(kind, &format!("cookie:{name}"), value, is_session && !names_user);
         }
     }
     if let (Some(claims), Some(kind)) =
@@ -121,8 +134,13 @@ fn clues(headers: &HeaderMap, verified: Option<&Claims>, configured: &[Credentia
     {
         let (claims, source): (BTreeSet<_>, _) = (claims.iter().collect(), header::AUTHORIZATION.to_string());
         // Any other claim may say for whom the subject acts.
-        clues.insert(Clue { kind: Kind::Secret, source: source.clone(), value: lasting(&claims) });
-        clues.insert(Clue { kind, source, value: subject(&claims) });
+        clues.insert(Clue {
+            kind: Kind::Secret,
+            source: source.clone(),
+            value: lasting(&claims),
+            is_renewable: false,
+        });
+        clues.insert(Clue { kind, source, value: subject(&claims), is_renewable: false });
     }
     clues
 }
@@ -141,6 +159,14 @@ fn header_kind(name: &HeaderName) -> Option<Kind> {
         let may_name_user = text.split('-').any(|word| USER_WORDS.contains(&word))
             && !["user-agent", "sec-", "outrigger-"].iter().any(|part| text.contains(part));
         ((is_secret(name.as_str()) || may_name_user) && !is_other).then_some(Kind::Secret)
+    }
+}
+
+fn is_renewable_header(name: &HeaderName) -> bool {
+    match header_kind(name) {
+        Some(Kind::Token) => true,
+        Some(Kind::Secret) => is_secret(name.as_str()),
+        _ => false,
     }
 }
 

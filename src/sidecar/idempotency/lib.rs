@@ -6,6 +6,7 @@
 mod claim;
 pub mod credentials;
 pub mod flat;
+pub mod guard;
 pub mod names;
 pub mod record;
 mod store_driver;

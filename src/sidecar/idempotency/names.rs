@@ -20,6 +20,19 @@ pub(crate) fn record(service: &str, key: &str, host: &str, caller: &str, user: &
     records_of(service, key) + &HEXLOWER.encode(&client)
 }
 
+/// Returns the name of the guard of one request, with this `fingerprint`, for all users with the `lasting` part of an identity.
+pub(crate) fn guard(
+    service: &str,
+    key: &str,
+    host: &str,
+    caller: &str,
+    lasting: &Hash,
+    fingerprint: &[u8],
+) -> String {
+    let request = hash([key.as_bytes(), host.as_bytes(), caller.as_bytes(), lasting, fingerprint]);
+    records_of(service, key) + &HEXLOWER.encode(&request)
+}
+
 /// Returns the name under which release 0.2.0 keeps `key`: by the host of an outbound request, or else by the service.
 pub fn flat(service: &str, host: Option<&str>, key: &str) -> String {
     let scope = host.map_or_else(|| format!("service/{service}"), |host| format!("host/{host}"));

@@ -11,7 +11,6 @@ use tokio::{
 
 use crate::{
     claim::{Claim, Earlier, Markers},
-    names,
     record::{Answer, Instance, State},
     versions::{CANARIES, Versions},
 };
@@ -221,8 +220,8 @@ impl ClaimManager {
                 };
                 claim.add_former_versions(former);
             }
-            if let Some(Earlier { key, revision, state }) = self.most_advanced(claim) {
-                let refuse = |refusal| Decision::Refuse(refusal, Some(names::id(key.as_str()).to_owned()));
+            if let Some(Earlier { key, id, revision, state }) = self.most_advanced(claim) {
+                let refuse = |refusal| Decision::Refuse(refusal, Some(id.to_owned()));
                 let decision = match state {
                     Ok(State::Unknown) if params.unknown == WhenUnknown::Run => None,
                     Ok(State::Running(_)) if clock::now() < deadline => {

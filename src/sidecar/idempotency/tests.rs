@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::{ClaimManager, flat::FlatEntry, names, record::State, versions::CANARIES};
 use outrigger_policy::idempotency::{
-    IdempotencyParams, KeyScope, OtherCredentials, WhenUnknown, WithoutStore,
+    Credential, IdempotencyParams, KeyScope, OtherCredentials, WhenUnknown, WithoutStore,
 };
 use outrigger_proxy::{
     ClaimMessage, Decision, IdempotentRequest, Outcome, Refusal, RunClaim, StoredResponse,
@@ -202,6 +202,72 @@ async fn other_credentials_can_be_refused() {
     assert_eq!(claims.send(strict("old token"), "again").await, "paid");
 }
 
+/// A request with the default settings, whose only credentials are these fields.
+fn with_fields(fields: &[(&'static str, &'static str)]) -> IdempotentRequest {
+    with(from("nobody"), |request| {
+        request.params.other_credentials = OtherCredentials::RefuseRepetition;
+        request.headers.clear();
+        for (name, value) in fields {
+            request.headers.append(*name, HeaderValue::from_static(value));
+        }
+    })
+}
+
+#[tokio::test]
+async fn a_repetition_with_renewed_credentials_does_not_run() {
+    let configured = vec![Credential::Cookie("session".to_owned())];
+    for (first, renewed, credentials) in [
+        (&[("cookie", "session=1")][..], &[("cookie", "session=2")][..], Vec::new()),
+        (&[("cookie", "session=1")], &[("cookie", "session=2")], configured),
+        (&[("authorization", "Bearer 1")], &[("authorization", "Bearer 2")], Vec::new()),
+        (&[], &[("cookie", "session=1")], Vec::new()),
+        (
+            &[("x-tenant", "a"), ("x-auth-token", "1")],
+            &[("x-tenant", "a"), ("x-auth-token", "2")],
+            Vec::new(),
+        ),
+    ] {
+        let request = |fields| with(with_fields(fields), |it| it.params.credentials.clone_from(&credentials));
+        let claims = Claims::new();
+        let running = claims.claimed(request(first)).await;
+        assert_eq!(claims.refused(request(renewed)).await, Refusal::CredentialsChanged, "{renewed:?}");
+
+        running.settle(Outcome::Responded(Box::new(response()))).await;
+        assert_eq!(claims.refused(request(renewed)).await, Refusal::CredentialsChanged, "{renewed:?}");
+        assert_eq!(claims.send(request(first), "again").await, response().body);
+    }
+}
+
+#[tokio::test]
+async fn two_sessions_with_one_key_and_different_requests_both_run_once() {
+    let claims = Claims::new();
+    let request =
+        |cookie, body: &'static str| with(with_fields(&[("cookie", cookie)]), |it| it.body = body.into());
+    assert_eq!(claims.send(request("session=ada", "1"), "ada").await, "ada");
+    assert_eq!(claims.send(request("session=bob", "2"), "bob").await, "bob");
+    for body in ["1", "2"] {
+        assert_eq!(claims.refused(request("session=renewed", body)).await, Refusal::CredentialsChanged);
+    }
+}
+
+#[tokio::test]
+async fn users_and_accounts_with_other_names_may_send_the_same_request() {
+    for name in ["x-user-id", "x-api-key"] {
+        let claims = Claims::new();
+        for user in ["ada", "bob"] {
+            assert_eq!(claims.send(with_fields(&[(name, user), ("cookie", "session=1")]), user).await, user);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_request_that_an_expired_session_kept_from_running_runs_with_the_next() {
+    let claims = Claims::new();
+    claims.claimed(with_fields(&[("cookie", "session=1")])).await.settle(Outcome::NotRun).await;
+    assert_eq!(claims.entries().await, []);
+    assert_eq!(claims.send(with_fields(&[("cookie", "session=2")]), "paid").await, "paid");
+}
+
 #[tokio::test]
 async fn versions_of_the_service_and_of_the_caller_share_keys_also_from_before_the_canary() {
     let request = |key: &str, caller: &str, service: &str| {
@@ -328,13 +394,19 @@ async fn a_full_store_rejects_new_keys_and_notes_that_a_running_one_has_run() {
 
 /// The formula in docs/reference/idempotency.md. Other names or bytes would make stored keys run again.
 #[tokio::test]
-async fn a_key_has_a_fixed_name_and_costs_400_bytes_more_than_its_response() {
+async fn a_key_has_a_fixed_name_and_costs_400_bytes_and_its_guard_more_than_its_response() {
     let claims = Claims::new();
     claims.send(from("ada"), "").await;
     let entries = claims.entries().await;
     let size: usize = entries.iter().map(|(key, value)| key.len() + value.len()).sum();
     assert!(size <= 400, "{size}");
     assert_eq!(names::flat("pay", None, "a"), FLAT);
+
+    let guarded = Claims::new();
+    guarded.send(with_fields(&[("authorization", "ada")]), "").await;
+    let with_guard = guarded.entries().await;
+    assert!(with_guard.iter().any(|(key, _)| *key == entries[1].0));
+    assert!(with_guard.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() <= 530);
     assert_eq!(
         entries[1].0,
         "outrigger/idempotency/pay/3b196fd4907bedf51c3090e9835f2f7c/7d43fae5342c5d9efe1a0399839d28fd"

@@ -22,7 +22,7 @@ use outrigger_console::{
 };
 use outrigger_idempotency::{
     flat::FlatEntry,
-    names,
+    guard, names,
     record::{Record, State},
     versions::{CANARIES, Versions},
 };
@@ -104,7 +104,7 @@ struct Item {
     status: Option<u16>,
     started_at: Option<String>,
     request_id: Option<String>,
-    /// Its entries: several if the service is the new version of several others.
+    /// Its guards, and its record: several if the service is the new version of several others.
     #[serde(skip)]
     entries: Vec<KeyValue>,
     /// The names of its markers.
@@ -169,6 +169,7 @@ fn find(args: &KeyArgs) -> Result<Report, Failure> {
     // Without a mesh, a request counts as running until it is settled.
     let members: MemberList = admin.get("/v1/members").unwrap_or_default();
     let mut items: Vec<Item> = Vec::new();
+    let mut guards = Vec::new();
     for owner in versions.originals(&service).into_iter().chain([&*service]).collect::<BTreeSet<_>>() {
         for entry in list(admin, &names::records_of(owner, key))? {
             if let Some(item) = items.iter_mut().find(|item| item.record == names::id(&entry.key)) {
@@ -180,7 +181,14 @@ fn find(args: &KeyArgs) -> Result<Report, Failure> {
                     markers,
                     ..Item::new(owner, entry, &record.state, &members).with_request(record)
                 });
+            } else if let Some(id) = guard::record_id(&value(&entry)) {
+                guards.push((id.to_owned(), entry));
             }
+        }
+    }
+    for (id, guard) in guards {
+        if let Some(item) = items.iter_mut().find(|item| item.record == id) {
+            item.entries.push(guard);
         }
     }
     let mut hint = "keys expire after `ttl`; --service names another service";

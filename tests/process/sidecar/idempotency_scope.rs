@@ -106,15 +106,16 @@ async fn pay(address: SocketAddr, key: &str, field: &str) -> Response {
     send(address, format!("POST /pay HTTP/1.1\r\nhost: pay\r\nidempotency-key: {key}\r\n{field}\r\ncontent-length: 2\r\n\r\n10")).await
 }
 
-const ADA: &str = "authorization: Bearer ada";
-const BOB: &str = "authorization: Bearer bob";
+/// `ada:x` and `bob:x`.
+const ADA: &str = "authorization: Basic YWRhOng=";
+const BOB: &str = "authorization: Basic Ym9iOng=";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_user_of_each_calling_service_gets_a_response_of_its_own_and_no_cookie_twice() {
     let (mut shop, app) = (Shop::start().await, payments("paid").await);
     let _pay = shop.callee("pay", &app, json!({})).await;
     let callers = [shop.caller("cart").await, shop.caller("web").await];
-    let users = [ADA, BOB, "cookie: session=ada", "x-api-key: ada", "accept: */*"];
+    let users = [ADA, BOB, "cookie: session=ada", "x-api-key: ada", "x-user-id: eve"];
     for is_repeated in [false, true] {
         let clients = callers.iter().flat_map(|caller| users.map(|user| (caller.outbound(), user)));
         for (number, (address, user)) in clients.enumerate() {
@@ -124,7 +125,9 @@ async fn each_user_of_each_calling_service_gets_a_response_of_its_own_and_no_coo
             assert_eq!(response.field("set-cookie").is_none(), is_repeated);
         }
     }
-    assert_eq!(executions(&app), 10);
+    let renewed = pay(callers[0].outbound(), "order-1", "cookie: session=renewed").await;
+    assert_eq!(parse_json(&renewed.text())["reason"], "idempotency_credentials_changed");
+    assert_eq!((renewed.status, executions(&app)), (409, 10));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -166,7 +169,7 @@ async fn a_request_with_a_refreshed_token_does_not_run_again() {
         (Shop::start().await, payments("paid").await, Key::new("1"), Directory::new());
     let jwks = folder.0.join("jwks.json");
     std::fs::write(&jwks, key.jwks()).expect("the file is writable");
-    let issuer = json!({ "issuer": ISSUER, "audiences": ["web"], "jwks_file": jwks, "forward_token": false });
+    let issuer = json!({ "issuer": ISSUER, "audiences": ["web"], "required": false, "jwks_file": jwks, "forward_token": false });
     let verifying = shop.callee("pay", &app, json!({ "intentions": { "jwt": [issuer] } })).await;
     let trusting = shop.callee("ship", &app, json!({})).await;
     let token = |sub: &str, id: u8| {

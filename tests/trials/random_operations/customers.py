@@ -120,7 +120,8 @@ def charge(caller: ShopSidecar, payment: Payment) -> Request:
 
 
 def send(connection: http.client.HTTPConnection, request: Request) -> Response:
-    headers = {"host": request.host, "authorization": f"Bearer {request.user}", NUMBER: str(request.number), **request.headers}
+    headers = {"host": request.host, "authorization": f"Bearer {request.user}", "x-user-id": request.user,
+               NUMBER: str(request.number), **request.headers}
     if request.trace:
         headers["traceparent"] = f"00-{request.trace}-{request.trace[:16]}-01"
     try:

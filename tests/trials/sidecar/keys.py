@@ -69,7 +69,7 @@ def connect(sidecar: Sidecar) -> http.client.HTTPConnection:
 
 
 def pay_on(connection: http.client.HTTPConnection, key: str, user: str = "ada") -> Response:
-    connection.request("POST", "/pay", "10", {"Idempotency-Key": key, "Authorization": user})
+    connection.request("POST", "/pay", "10", {"Idempotency-Key": key, "Authorization": user, "X-User-Id": user})
     response = connection.getresponse()
     return Response(response.status, response.read().decode().strip(), "Set-Cookie" in response.headers)
 

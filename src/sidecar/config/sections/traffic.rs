@@ -270,7 +270,11 @@ keys! {
             Words(&[("user", KeyScope::User), ("caller", KeyScope::Caller), ("service", KeyScope::Service)]),
         "credentials" => credentials: CREDENTIALS,
         "other_credentials" => other_credentials:
-            Words(&[("run", OtherCredentials::Run), ("refuse", OtherCredentials::Refuse)]),
+            Words(&[
+                ("refuse_repetition", OtherCredentials::RefuseRepetition),
+                ("refuse", OtherCredentials::Refuse),
+                ("run", OtherCredentials::Run),
+            ]),
     }
     check |params, fields, report| {
         let about_users = [
