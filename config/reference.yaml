@@ -304,8 +304,9 @@ routes:
     #   # The headers and cookies that identify a user. Default: the built-in list in the reference page on idempotency keys
     #   credentials: [x-user-id, "cookie:session"]
     #   # What happens if a key is sent again with another session, or with another token from which the sidecar cannot read a
-    #   # user. `run` treats the request as that of another user, and `refuse` replies 409
-    #   other_credentials: run
+    #   # user. `refuse_repetition` replies 409 to the same request, and runs a different one. `refuse` replies 409 to both, and
+    #   # `run` runs both
+    #   other_credentials: refuse_repetition
     fault: # Default: none. Fault injection for tests
       delay: 200ms # example; delay before forwarding; default: none
       abort: 503 # example; reply with this status, 400 to 599; default: none
@@ -325,7 +326,7 @@ routes:
       allow_methods: [PUT, DELETE] # The allowed methods besides GET, HEAD and POST; `["*"]` allows all. Default: none
       allow_headers: [authorization, content-type] # The request headers that pages may set; `["*"]` allows all. Default: none
       expose_headers: [x-request-id] # The response headers that pages may read; `["*"]` allows all. Default: none
-      allow_credentials: false # With `true`, pages may read responses to requests with cookies
+      allow_credentials: false # With `true`, pages may read responses to requests with cookies. Not with the origin `"*"`
       max_age: 5s # How long a browser keeps the response to a preflight
     headers: # Changes to headers, applied in the order `remove`, `set`, `add`. Hop-by-hop and framing headers cannot be changed
       request: { remove: [x-debug], set: { x-env: prod }, add: { x-hop: web } } # Changes to the request; example
@@ -653,7 +654,8 @@ intentions:
         # The exact path. `path_prefix` instead matches whole segments, and `path_regex` the whole path. The path is compared as
         # it is sent to the application. If it has escapes, `;` or repeated slashes, it is also compared in decoded and normalized
         # form. A deny rule applies if either form matches. An allow rule applies only if both forms match. A deny rule also
-        # ignores case and a final slash, as some applications do, unless the permission has `exact: true`; example
+        # ignores case and a final slash, as some applications do, unless the permission has `exact: true`. Only a deny rule can
+        # have wildcards here, such as `/admin/*`; example
         - path: /healthz
           methods: [GET, HEAD] # The method must be one of these. Default: all
           headers: [{ name: x-env, exact: prod }] # Like `routes[].match.headers`. Default: any headers
@@ -669,7 +671,7 @@ intentions:
       action: deny
       # The rule applies only to requests and connections for these ports. For the application, that is the port on which it
       # listens, however it was called. Default: all ports; example
-      ports: [9100]
+      ports: [8080]
       # The rule does not apply to a caller in `sources`, nor to a request in `permissions`. An exception neither allows nor denies:
       # the other rules decide. Default: none
       except:
@@ -677,17 +679,20 @@ intentions:
         permissions: [{ path: /healthz }] # Requests, each like an item of `permissions`; example
   jwt: # Default: none. Accepted tokens of end users (`Authorization: Bearer`). Requests with an invalid token get a 401 reply
     - issuer: https://idp.example # Required. The `iss` claim of the tokens; example
-      audiences: [web] # The token must have one of these audiences. Default: any; example
+      audiences: [web] # Required. The token must have one of these audiences; `any` accepts tokens for all applications; example
       # A file with the issuer's keys; the sidecar notices when it changes. Use only one of `jwks_file`, `jwks_url` and
       # `secret_file`; example
       jwks_file: /etc/outrigger/jwks.json
-      required: false # With `true`, a request without a token gets 401
+      # With `true`, a request without a token gets 401; with `false`, it is served. At least one issuer must have this key, and one
+      # `true` holds for all; example
+      required: true
       leeway: 60s # Maximum clock difference to the issuer, at most 1h
       max_token_size: 16KiB # Longer tokens are rejected without parsing
       # Maps claims of the token to request headers that the application receives. Clients cannot set these headers. Default: none
       forward_claims: { sub: x-user, "realm_access.roles": x-roles }
       forward_token: true # With `false`, the sidecar removes the token from the request
     - issuer: https://other.example
+      audiences: [web]
       # The URL of the issuer's keys. `http` is allowed only for this machine, and redirects are not followed; example
       jwks_url: https://other.example/keys
       # The time between two downloads of the keys. A token with an unknown key causes an earlier download. If a download fails,
@@ -695,6 +700,7 @@ intentions:
       jwks_refresh: 5m
       ca_file: /etc/ssl/other-ca.pem # Trusted CA certificates, PEM. Default: the trust store of the system
     - issuer: internal
+      audiences: any
       # The secret for HS256, at least 32 bytes. It is accepted with and without the spaces and blank lines around it. Other users
       # must not be able to change the file; example
       secret_file: /etc/outrigger/secret

@@ -15,6 +15,9 @@ mod etcd;
 mod examples;
 #[path = "config/exposure.rs"]
 mod exposure;
+#[cfg(test)]
+#[path = "config/faults.rs"]
+mod faults;
 #[path = "config/keyspaces.rs"]
 mod keyspaces;
 #[path = "config/mesh.rs"]
@@ -164,7 +167,8 @@ fn the_examples_of_tracing_parse_without_warnings() {
 #[test]
 fn certificate_and_jwks_file_paths_may_be_relative() {
     let services = "services: { web: { dns: web.test:443, tls: { mode: mutual, ca_file: ca.pem, cert_file: tls/web.crt, key_file: tls/web.key } } }";
-    let jwt = "intentions: { jwt: [{ issuer: desk, audiences: [web], jwks_file: keys.json }] }";
+    let jwt =
+        "intentions: { jwt: [{ issuer: desk, audiences: [web], required: true, jwks_file: keys.json }] }";
     valid(&with(&format!("{services}\n{jwt}")));
 }
 
@@ -244,7 +248,7 @@ fn the_values_in_reference_yaml_are_the_defaults_of_the_code() {
     let optional = ["consecutive_errors", "error_rate", "open_time", "max_open_time", "half_open_requests"];
     strip(&mut stripped, &["services", "api", "circuit_breaker"], &optional);
     strip(&mut stripped, &["services", "api", "circuit_breaker", "slow_calls"], &["percent"]);
-    let optional = ["required", "leeway", "max_token_size", "forward_token"];
+    let optional = ["leeway", "max_token_size", "forward_token"];
     strip(&mut stripped, &["intentions", "jwt", "0"], &optional);
     strip(&mut stripped, &["intentions", "jwt", "1"], &["jwks_refresh"]);
     let optional = ["timeout", "fail_open", "request_headers", "client_headers"];
@@ -578,7 +582,7 @@ fn errors_in_intentions_are_reported_at_their_position() {
         ),
         ("{ default_action: allow }", "allow", "OR322"),
         ("{ mode: audit }", "audit", "OR323"),
-        ("{ rules: [{ source: web, action: deny }] }", "web", "OR321"),
+        ("{ rules: [{ source: web, action: deny }] }", "web", "OR245"),
         ("{ rules: [{ source: '*', action: allow }] }", "'*'", "OR321"),
         (
             "{ rules: [{ source: anonymous, action: allow, permissions: [{ path: / }] }, { source: anonymous, action: deny }] }",
@@ -945,10 +949,12 @@ fn keys_of_tls_that_would_have_no_effect_are_refused() {
 
 #[test]
 fn a_jwt_issuer_needs_valid_verification_settings() {
-    let issuer = |keys: &str| with(&format!("intentions: {{ jwt: [{{ issuer: a, {keys} }}] }}\n"));
+    let issuer = |keys: &str| {
+        with(&format!("intentions: {{ jwt: [{{ issuer: a, audiences: [web], required: true, {keys} }}] }}\n"))
+    };
     for good in [
         "jwks_file: /keys.json",
-        "secret_file: /secret, required: true, forward_claims: { sub: x-user }",
+        "secret_file: /secret, forward_claims: { sub: x-user }",
         "jwks_url: 'https://idp.example:8443/keys?x=1', jwks_refresh: 1s, ca_file: /ca.pem",
         "jwks_url: 'http://127.0.0.1:9/keys'",
         "jwks_url: 'http://[::1]:9/keys'",
@@ -956,7 +962,7 @@ fn a_jwt_issuer_needs_valid_verification_settings() {
         assert_eq!(findings_of(&issuer(good)), Vec::<String>::new(), "{good}");
     }
     for (wrong, code) in [
-        ("required: true", "OR114"),
+        ("leeway: 1s", "OR114"),
         ("jwks_file: /a, secret_file: /b", "OR114"),
         ("jwks_file: ''", "OR112"),
         ("jwks_file: /a, jwks_refresh: 5m", "OR114"),
@@ -976,8 +982,8 @@ fn a_jwt_issuer_needs_valid_verification_settings() {
             findings_of(&issuer(wrong)).iter().map(|found| found[..5].to_owned()).collect();
         assert_eq!(codes, [code], "{wrong}");
     }
-    let twice = with("intentions: { jwt: [{ issuer: a, jwks_file: /a }, { issuer: a, jwks_file: /b }] }\n");
-    assert_eq!(findings_of(&twice), ["OR202 4:61"]);
+    let twice = issuer("jwks_file: /a }, { issuer: a, audiences: any, jwks_file: /b");
+    assert_eq!(findings_of(&twice), ["OR202 4:95"]);
 }
 
 #[test]
@@ -987,7 +993,7 @@ version: 1
 service: { name: db, address: 192.0.2.1:5432, protocol: tcp }
 mtls: { mode: disabled }
 intentions:
-  jwt: [{ issuer: https://idp.example, audiences: [db], jwks_file: /etc/jwks.json }]
+  jwt: [{ issuer: https://idp.example, audiences: [db], required: true, jwks_file: /etc/jwks.json }]
   ext_authz: { service: authz }
 services: { authz: { endpoints: [127.0.0.1:9] } }
 ";
@@ -998,7 +1004,7 @@ error[OR241]: `intentions.jwt` needs requests, but the application uses TCP
 2 | service: { name: db, address: 192.0.2.1:5432, protocol: tcp }
   |                                                         --- its connections are forwarded as a byte stream
 ...
-5 |   jwt: [{ issuer: https://idp.example, audiences: [db], jwks_file: /etc/jwks.json }]
+5 |   jwt: [{ issuer: https://idp.example, audiences: [db], required: true, jwks_file: /etc/jwks.json }]
   |   ^^^ cannot be enforced
   |
   = help: remove this key, or set `service.protocol` if the application uses HTTP

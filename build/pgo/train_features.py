@@ -84,7 +84,7 @@ def access(site: Site, clients: Clients) -> None:
         {"source": "*", "action": "deny",
          "permissions": [{"path_prefix": "/admin"}, {"headers": [{"name": "x-env", "exact": "test"}]}]},
     ]
-    jwt = {"issuer": "login", "audiences": ["web"], "secret_file": site.file("secret", secret),
+    jwt = {"issuer": "login", "audiences": ["web"], "required": False, "secret_file": site.file("secret", secret),
            "forward_claims": {"sub": "x-user"}}
     web = Sidecar(site, "web", app, is_mtls=True, intentions={"rules": rules, "jwt": [jwt]},
                   service={"rate_limit": {"rate": NEVER_REACHED, "key": "source_service"}}).ready()

@@ -170,7 +170,7 @@ groups:
           count by (condition) (
             outrigger_condition{condition=~"application-unreachable|application-unhealthy|pod-not-ready|name-unresolved"} > 0
             or outrigger_condition{condition=~"disk-low|keyspaces-low|store-quota-low|store-few-voters|store-not-started"} > 0
-            or outrigger_condition{condition=~"shared-left-out|token-keys-stale|kubernetes-failing|pods-outside-mesh"} > 0
+            or outrigger_condition{condition=~"shared-left-out|shared-faulty|token-keys-stale|kubernetes-failing|pods-outside-mesh"} > 0
             or outrigger_condition{condition=~"clock-wrong|member-locked-out|servers-crowded|services-bypassed"} > 0
             or (
               outrigger_condition{condition=~"store-no-quorum|store-unreachable"} > 0

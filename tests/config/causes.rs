@@ -46,19 +46,16 @@ fn the_only_finding_for_a_common_mistake_names_its_cause() {
 }
 
 #[test]
-fn an_empty_list_that_restricts_nothing_gets_a_warning() {
-    let issuer = with("intentions: { jwt: [{ issuer: a, jwks_file: /a, audiences: [] }] }");
-    for text in
-        ["hosts: []", "methods: []", "headers: []", "query: []"].map(route).into_iter().chain([issuer])
-    {
-        assert!(parse(&text).is_ok());
-        assert_eq!(codes(&text), ["OR328"], "{text}");
+fn an_empty_list_that_restricts_nothing_is_an_error() {
+    for text in ["hosts: []", "methods: []", "headers: []", "query: []"].map(route) {
+        assert!(parse(&text).is_err());
+        assert_eq!(codes(&text), ["OR242"], "{text}");
     }
 }
 
 #[test]
-fn a_pattern_of_a_route_that_ends_in_a_line_break_gets_a_warning() {
-    assert_eq!(codes(&route("path_regex: >\n      /a/.*")), ["OR327"]);
+fn a_pattern_of_a_route_that_ends_in_a_line_break_is_an_error() {
+    assert_eq!(codes(&route("path_regex: >\n      /a/.*")), ["OR242"]);
     valid(&route("path_regex: >-\n      /a/.*"));
 }
 

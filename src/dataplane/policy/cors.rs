@@ -124,6 +124,13 @@ impl OriginPattern {
         is_valid.then(|| Self(text.to_owned()))
     }
 
+    /// Whether anybody can get an origin that it matches: it is for every host, or for a whole top-level domain of the internet.
+    pub fn includes_strangers(&self) -> bool {
+        let Some((_, host, _)) = split_origin(&self.0) else { return true };
+        let Some(domain) = host.strip_prefix("*.") else { return host == "*" };
+        !domain.contains('.') && !PRIVATE_DOMAINS.iter().any(|private| domain.eq_ignore_ascii_case(private))
+    }
+
     /// Only `*` matches the origin `null`, which sandboxed pages and local files have.
     fn matches(&self, origin: &str) -> bool {
         let Some((scheme, host, port)) = split_origin(&self.0) else { return true };
@@ -183,6 +190,9 @@ static RESPONSE_FIELDS: [HeaderName; 6] = [
     ACCESS_CONTROL_EXPOSE_HEADERS,
     ACCESS_CONTROL_MAX_AGE,
 ];
+/// Top-level domains below which nobody can register a name.
+const PRIVATE_DOMAINS: [&str; 10] =
+    ["corp", "example", "home", "internal", "invalid", "lan", "local", "localhost", "mesh", "test"];
 const PREFLIGHT_VARIES: &str = "origin, access-control-request-method, access-control-request-headers";
 
 #[cfg(test)]

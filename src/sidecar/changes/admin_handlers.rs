@@ -19,7 +19,7 @@ use crate::{
 };
 use outrigger_admin::{EntryCheck, EntryText, Handlers, Problem, ReportFuture, changes::ChangeRequest};
 use outrigger_api::shared::{Poll, RequestFilter, SidecarList, SidecarTraffic, StepProgress};
-use outrigger_config::{Findings, Record, RecordKind, Style};
+use outrigger_config::{Code, Findings, Record, RecordKind, Style};
 use outrigger_membership::{self as membership, MembershipView};
 use outrigger_process::{calls::MemberCalls, reload::ReloadHandle, state::ProcessState};
 use outrigger_snapshot::SnapshotCell;
@@ -103,7 +103,11 @@ impl Changes {
                 Ok(EntryCheck::Valid(warnings.into_iter().chain(ended).reduce(|all, more| all + &more)))
             }
             Err(problem) if problem.document().status == StatusCode::UNPROCESSABLE_ENTITY => {
-                let effect = Record::new(kind, name.into(), text).effect_if_invalid();
+                let effect = if has_only_faults(&problem) {
+                    "applied, although it is invalid".to_owned()
+                } else {
+                    Record::new(kind, name.into(), text).effect_if_invalid()
+                };
                 Ok(EntryCheck::Invalid { effect, detail: problem.detail().to_owned() })
             }
             Err(problem) => Err(problem),
@@ -276,4 +280,13 @@ impl SharedBackend for Changes {
             Ok(all.into_iter().map(|(node, health)| (node.to_string(), health.into_minute())).collect_map())
         })
     }
+}
+
+/// Whether sidecars would apply the entry that `problem` rejects.
+fn has_only_faults(problem: &Problem) -> bool {
+    let Some(findings) = problem.document().findings.clone() else { return false };
+    let items = findings.into_list().into_iter().flat_map(|findings| findings.items);
+    items
+        .filter(|item| item.severity == "error")
+        .all(|item| Code::find(&item.code).is_some_and(Code::is_fault))
 }

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use outrigger_api::shared::{
-    AccessEffect, AccessShift, EndedRollout, HiddenPart, LowRateLimit, Poll, RouteCapture, SharedChange,
-    ShortTimeout, TrafficShift,
+    AccessEffect, AccessShift, ClosingRule, EndedRollout, HiddenPart, LowRateLimit, Poll, RouteCapture,
+    SharedChange, ShortTimeout, TrafficShift,
 };
 use outrigger_types::{counted, sanitise_char, short_duration};
 
@@ -110,7 +110,15 @@ fn other_risks(change: &SharedChange) -> String {
     let captures = effect.into_iter().flat_map(|effect| &effect.captures).map(capture_line);
     let timeouts = change.poll.iter().flat_map(|poll| &poll.timeouts).map(timeout_line);
     let rates = change.poll.iter().flat_map(|poll| &poll.rate_limits).map(rate_line);
-    captures.chain(timeouts).chain(rates).chain(change.ends.iter().map(ended_line)).collect()
+    let closing = change.poll.iter().flat_map(|poll| &poll.closing_rules).map(closing_line);
+    captures.chain(timeouts).chain(rates).chain(closing).chain(change.ends.iter().map(ended_line)).collect()
+}
+
+fn closing_line(ClosingRule { key, from, to }: &ClosingRule) -> String {
+    let [key, from, to] = [key, from, to].map(|text| printable(text));
+    format!(
+        "warning: `{key}` would close all connections {from} → {to}: it is about requests, and {to} has `protocol: tcp`\n"
+    )
 }
 
 fn timeout_line(ShortTimeout { from, to, setting, timeout_ms, requests, slower }: &ShortTimeout) -> String {

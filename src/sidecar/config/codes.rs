@@ -19,6 +19,20 @@ impl Code {
         self.explanation
     }
 
+    /// Whether an entry with this error is applied all the same, once it is stored.
+    pub fn is_fault(self) -> bool {
+        [
+            DEAD_CONDITION,
+            PATH_WILDCARD,
+            DEAD_DENIAL,
+            DENIAL_WITHOUT_MTLS,
+            UNCHECKED_DENIAL,
+            OPEN_CORS,
+            REGEX_BUDGET,
+        ]
+        .contains(&self)
+    }
+
     /// Returns the code with this ID, ignoring case.
     pub fn find(id: &str) -> Option<Self> {
         ALL.iter().find(|code| code.id.eq_ignore_ascii_case(id)).copied()
@@ -148,6 +162,31 @@ codes! {
         so there is no token to verify (`intentions.jwt`) and no request to authorize \
         (`intentions.ext_authz`). Rules about callers also apply to connections. Set `service.protocol` to \
         the protocol of the application, or remove the key.";
+    DEAD_CONDITION = "OR242", "The condition needs something that no request has when it is compared: a line \
+        break (`>` and `|` of YAML keep the last one, `>-` does not), a space, a query or `..` in a path, or the \
+        method `*`. Or every request meets it: an empty prefix, or an empty list such as `hosts: []`, which \
+        templates write when a value is not set. Follow the hint.";
+    PATH_WILDCARD = "OR243", "`*`, `{id}` and `:id` are wildcards only where a match denies a request. Programs \
+        disagree on what they match, so a route, a role or a rule that allows must say it exactly: with \
+        `path_prefix` for all paths below a path, and with `path_regex` for other patterns and for these \
+        characters themselves.";
+    DEAD_DENIAL = "OR244", "The exceptions of a rule that denies leave out all of its callers or all of its \
+        requests, so it protects nothing. Make the exception narrower, or remove the rule.";
+    DENIAL_WITHOUT_MTLS = "OR245", "The rule denies callers by their identity, but without mTLS all callers are \
+        `anonymous`, so it protects nothing. Enable `mtls`, or use `source: anonymous`.";
+    UNCHECKED_DENIAL = "OR246", "The sidecar never sees what this would deny: claims without `intentions.jwt`, an \
+        identity of a trust domain that is not in `mtls.federates_with`, a port that is not captured, or the \
+        requests of a sidecar without `listeners.inbound`. For a shared rule that is meant for several services \
+        this is a warning, because it may work at the others.";
+    OPEN_TOKENS = "OR247", "`intentions.jwt` must say what it lets through. Each issuer needs `audiences`: an \
+        issuer also signs tokens for other applications, and only `audiences: any` accepts those. One issuer \
+        needs `required`: `true` rejects requests without a token, and `false` serves them.";
+    OPEN_CORS = "OR248", "With `allow_credentials`, a page of an allowed origin can read whatever the user of \
+        the browser may read. So `allow_origins` cannot have `*`, `https://*` or a whole top-level domain. List \
+        your own origins, or remove `allow_credentials`.";
+    REGEX_BUDGET = "OR249", "The regular expressions would take too much memory together: 192 MiB in a file, \
+        32 MiB in the shared routes and the rules for several services, or 16 MiB in the shared rules for one \
+        service. An ordinary one takes 5 to 20 KiB. A count such as `{1,4096}` multiplies that; write `+` instead.";
     RECORD = "OR250", "A shared entry in the store is invalid: its `name` differs from its key, its \
         `destination` does not match service names, a rule in the file has the same name, or the entries \
         exceed the limits of a sidecar (1000 entries, 1 MiB). The entry is rejected, and everything else is \
@@ -192,7 +231,7 @@ codes! {
         action matches all of its requests, or a rule that denies all requests of the same source overrides \
         it. Delete one of the two, or make it narrower.";
     NO_IDENTITIES = "OR321", "The rule matches callers by identity, but without mTLS all callers are \
-        `anonymous`, so the rule never matches. A rule that denies then protects nothing. Use `source: \
+        `anonymous`, so the rule allows nobody. Use `source: \
         anonymous` while `mtls.mode` is `disabled`.";
     ALLOWS_BY_DEFAULT = "OR322", "Callers without a matching rule have full access, including unexpected \
         ones. Keep `default_action: deny`, and add rules for the callers.";
@@ -203,18 +242,16 @@ codes! {
     NEVER_MATCHES = "OR324", "The condition is about a header that sidecars remove (`te`, `transfer-encoding`, \
         `authorization` with `forward_token: false`), add (`x-request-id`) or compare in lower case (`upgrade`), \
         so it does not match what the client has sent. Or `except.sources` has `*`, which leaves out every service. \
+        Or a rule allows only some requests, and the application has `protocol: tcp`. \
         Remove the condition, or follow the hint.";
     NOT_FEDERATED = "OR325", "The rule has an identity of another trust domain, but this sidecar does not \
         have the roots of that domain: certificates from it are rejected before the rules are evaluated. Set \
         the file with the roots in `mtls.federates_with`, or correct the identity.";
-    WILDCARD = "OR326", "`*` and `{id}` are wildcards in other programs, but literal characters here, so the \
-        path matches hardly any request. Use `path_prefix` for all paths below a path, and `path_regex` for \
-        other patterns. Likewise, `$remote_addr` and `%[src]` in the value of a header are text.";
-    MISSPELLED_CONDITION = "OR327", "The condition needs something that no request has when it is compared: a line \
-        break (`>` and `|` of YAML keep the last one, `>-` does not), a space, a query or `..` in a path. Or it is \
-        an empty prefix, which every value has.";
-    EMPTY_LIST = "OR328", "An empty list is the same as a missing one: `hosts: []` matches every host. Templates \
-        write such lists when a value is not set. Add an item, remove the key, or leave out the whole route.";
+    WILDCARD = "OR326", "`$remote_addr` and `%[src]` are variables in other programs, but in the value of a \
+        header they are sent as text.";
+    CLOSES_CONNECTIONS = "OR330", "The rule denies some requests, but the application has `protocol: tcp`. The \
+        sidecar cannot tell what a connection carries, so it closes all connections of the rule's callers. If that \
+        is intended, remove the conditions. Otherwise limit the rule with `destination`, `only` or `ports`.";
 }
 
 #[cfg(test)]

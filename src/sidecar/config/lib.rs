@@ -13,6 +13,7 @@
 mod codec;
 mod codes;
 mod dead_conditions;
+mod dead_rules;
 mod defaults;
 mod diagnostic;
 mod diff;
@@ -49,7 +50,6 @@ mod surrogates;
 mod syntax_help;
 mod tree;
 mod value;
-mod wildcards;
 mod yaml;
 
 use std::time::Duration;

@@ -4,12 +4,12 @@
 use std::{borrow::Cow, net::SocketAddr, sync::Arc};
 
 use super::{
-    Config, Environment, Findings, Text, codes,
+    Config, Environment, Findings, Text, codes, dead_rules,
     defaults::{self, Inherited},
     environment,
     fields::Fields,
     keys::keys,
-    lint, lookalikes, no_effect,
+    lint, lookalikes, no_effect, patterns,
     report::{Report, error},
     role::Role,
     sections::{
@@ -122,7 +122,10 @@ pub(super) fn read(
     lint::yaml_words(&root, &mut report);
     lookalikes::warn(&root, &mut report);
     let masked = environment::substitute(&mut root, environment, &mut report);
-    let bundle = bundle(&root, masked, environment, &mut report);
+    let bundle = match patterns::check_file_budget(&root, &mut report) {
+        Some(()) => bundle(&root, masked, environment, &mut report),
+        None => None,
+    };
     if let Some((bundle, tags)) =
         bundle.as_ref().zip(root.get("service").and_then(|service| service.get("tags")))
     {
@@ -131,8 +134,9 @@ pub(super) fn read(
     if let (Some(bundle), false) = (&bundle, report.failed()) {
         entry_points::check_file(&root, bundle, &mut report);
         exposure::check(&root, bundle, &mut report);
+        dead_rules::check_file(&root, bundle, &mut report);
     }
-    let failed = report.failed();
+    let failed = report.has_errors();
     if let (Some(bundle), false) = (&bundle, failed) {
         no_effect::warn(&root, bundle, &mut report);
     }
@@ -247,7 +251,7 @@ pub(super) fn bundle_of(
     services.valid.iter().for_each(|service| check_endpoints(service, &bound, report));
     let by_name = mesh::by_name(&fields, &inherited, &routes, report);
     dns::check(&fields, &listeners, mesh.as_ref(), by_name.is_some(), report);
-    Some(Config {
+    let config = Config {
         workers,
         identity: mtls.identity(&local.as_ref()?.0.name),
         mesh,
@@ -278,7 +282,9 @@ pub(super) fn bundle_of(
         overload,
         shutdown,
         masked,
-    })
+    };
+    dead_rules::check(root, &config, report);
+    Some(config)
 }
 
 /// Opens `intentions`, and reads its `jwt` and its `ext_authz`.
@@ -291,8 +297,7 @@ fn request_checks<'n>(
     let jwt = intentions.as_ref().and_then(|fields| fields.optional("jwt", report, jwt::read));
     let ext_authz =
         intentions.as_ref().and_then(|fields| fields.optional("ext_authz", report, ext_authz::read));
-    // Without issuers, tokens are not verified.
-    (intentions, jwt.filter(|jwt| !jwt.issuers.is_empty()), ext_authz)
+    (intentions, jwt, ext_authz)
 }
 
 /// Puts each item into an `Arc`. Not by `collect`, which would keep the much larger buffer of the items.

@@ -17,6 +17,7 @@ pub(super) struct Report {
     findings: Vec<Finding>,
     dropped: usize,
     failed: bool,
+    has_faults: bool,
     unsubstituted: Vec<Span>,
     /// The value whose shapes are collected in `accepted`, for the JSON Schema.
     listens_at: Option<Span>,
@@ -28,6 +29,8 @@ pub(super) struct Report {
 pub(super) struct Finding {
     pub(super) code: Code,
     pub(super) severity: Severity,
+    /// Whether it is a [`fault`].
+    pub(super) is_fault: bool,
     pub(super) span: Span,
     pub(super) subject: Subject,
     pub(super) message: String,
@@ -83,12 +86,17 @@ impl Finding {
 
     /// Adds the finding to the report.
     pub(super) fn add_to(self, report: &mut Report) {
-        report.failed |= self.severity == Severity::Error;
+        report.failed |= self.prevents_use();
+        report.has_faults |= self.is_fault && self.severity == Severity::Error;
         if report.findings.len() < MAX_FINDINGS {
             report.findings.push(self);
         } else {
             report.dropped += 1;
         }
+    }
+
+    fn prevents_use(&self) -> bool {
+        self.severity == Severity::Error && !self.is_fault
     }
 
     /// Like [`Finding::add_to`]. Returns `None` of any type, so that a reader can end with it.
@@ -103,6 +111,13 @@ pub(super) fn error(code: Code, span: Span, message: impl Into<String>) -> Findi
     finding(code, Severity::Error, span, message.into())
 }
 
+/// Creates an error about a setting that can be read, but does not do what it says. A file with a fault is invalid, and an entry
+/// with one cannot be written. An entry that is stored already stays in use, because leaving it out would let requests pass that it
+/// turns away. So the reader must still return a value, and one that allows no more than the text has ever allowed.
+pub(super) fn fault(code: Code, span: Span, message: impl Into<String>) -> Finding {
+    Finding { is_fault: true, ..error(code, span, message) }
+}
+
 /// Creates a finding about a valid configuration.
 pub(super) fn warning(code: Code, span: Span, message: impl Into<String>) -> Finding {
     finding(code, Severity::Warning, span, message.into())
@@ -112,6 +127,7 @@ fn finding(code: Code, severity: Severity, span: Span, message: String) -> Findi
     Finding {
         code,
         severity,
+        is_fault: false,
         span,
         subject: Subject::Value,
         message,
@@ -147,7 +163,7 @@ impl Report {
     /// Forgets the findings that `keep` rejects.
     pub(super) fn retain(&mut self, keep: impl Fn(&Finding) -> bool) {
         self.findings.retain(keep);
-        self.failed &= self.dropped > 0 || self.findings.iter().any(|one| one.severity == Severity::Error);
+        self.failed &= self.dropped > 0 || self.findings.iter().any(Finding::prevents_use);
     }
 
     /// Adds the finding that `describe` returns, which is only called if the finding will be kept. Computing a
@@ -177,9 +193,14 @@ impl Report {
         self.findings.iter().any(|one| one.severity == Severity::Error && one.span.start == span.start)
     }
 
-    /// Returns whether there are errors.
+    /// Returns whether there are errors other than [faults](fault).
     pub(super) fn failed(&self) -> bool {
         self.failed
+    }
+
+    /// Returns whether there are errors of any kind.
+    pub(super) fn has_errors(&self) -> bool {
+        self.failed || self.has_faults
     }
 
     /// Returns the findings sorted by position, and the number of dropped ones. A warning at the position of an error

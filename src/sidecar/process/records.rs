@@ -50,6 +50,8 @@ pub struct SharedRecord {
     pub revision: Revision,
     /// Its status on this sidecar.
     pub state: RecordState,
+    /// Why it could not be written today, if it is applied all the same.
+    pub fault: Option<String>,
 }
 
 /// Status of a record.
@@ -85,6 +87,7 @@ impl SharedView {
         let item = |(stored, status): (&StoredRecord, &RecordStatus)| SharedRecord {
             record: stored.record.clone(),
             revision: stored.revision,
+            fault: status.fault(),
             state: match status {
                 RecordStatus::Applied(_) => RecordState::Applied,
                 RecordStatus::NotApplicable => RecordState::Elsewhere,

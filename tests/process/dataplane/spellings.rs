@@ -77,6 +77,8 @@ impl Setup {
     fn config(&self, rules: &[Value]) -> Value {
         let issuer = json!({
             "issuer": ISSUER,
+            "audiences": ["web"],
+            "required": false,
             "jwks_file": self.folder.0.join("jwks.json"),
             "forward_token": false,
             "forward_claims": { "sub": "x-user" },
@@ -94,15 +96,15 @@ impl Setup {
         Sidecar::start(self.config(&rules.collect::<Vec<_>>())).await
     }
 
-    fn passes_strict_check(&self, rule: Value) -> bool {
+    /// Whether `outrigger check` with these options accepts `rule`.
+    fn passes_check(&self, rule: Value, options: &[&str]) -> bool {
         let file = self.folder.0.join("outrigger.yaml");
         let listeners = json!({ "inbound": { "address": "127.0.0.1:0" } });
         let rest = json!({ "version": 1, "listeners": listeners, "mtls": { "mode": "disabled" } });
         let config = with(self.config(&[rule]), rest);
         fs::write(&file, config.to_string()).expect("the directory is writable");
         let file = file.display().to_string();
-        assert!(run(&["check", &file]).status.success(), "{config} must load");
-        run(&["check", "--strict", &file]).status.success()
+        run(&[&["check", &file], options].concat()).status.success()
     }
 }
 
@@ -176,10 +178,14 @@ async fn a_rule_denies_each_spelling_of_each_header_and_no_request_without_it() 
 async fn a_rule_denies_the_absence_of_each_header_or_fails_the_strict_check() {
     let setup = Setup::new().await;
     let absent = |name: &str| json!({ "permissions": [{ "path": format!("/{name}"), "headers": [{ "name": name, "present": false }] }] });
-    let sidecar = setup.denying(HEADERS.iter().map(|(name, ..)| absent(name))).await;
-    for (name, ..) in HEADERS {
+    let mut names: Vec<&str> = HEADERS.iter().map(|(name, ..)| *name).collect();
+    names.retain(|name| setup.passes_check(rule("deny", absent(name)), &[]));
+    assert!(names.contains(&"cookie") && !names.contains(&"x-request-id"), "{names:?}");
+
+    let sidecar = setup.denying(names.iter().map(|name| absent(name))).await;
+    for name in names {
         let status = send(sidecar.inbound(), format!("GET /{name} HTTP/1.0\r\n\r\n")).await.status;
-        assert!(status == 403 || !setup.passes_strict_check(rule("deny", absent(name))), "{name}");
+        assert!(status == 403 || !setup.passes_check(rule("deny", absent(name)), &["--strict"]), "{name}");
     }
     // The sidecar sets this header, so the client need not.
     let token = format!("authorization: Bearer {}", setup.key.token(&claims(json!({}))));
@@ -192,7 +198,8 @@ async fn a_rule_allows_only_what_the_application_gets_as_it_is_written() {
     let mut cases = cases(&setup.key.token(&claims(json!({}))));
     // Hosts are compared without case and port, and the application gets another deadline.
     let is_literal = |name: &Value| name != "host" && name != "x-request-timeout-ms";
-    cases.retain(|case| is_literal(&case.condition["name"]));
+    // A line break is an error in a rule that allows.
+    cases.retain(|case| is_literal(&case.condition["name"]) && !case.condition.to_string().contains("\\n"));
     let rules = cases.iter().map(|case| rule("allow", case.permissions()));
     let sidecar = Sidecar::start(setup.config(&rules.collect::<Vec<_>>())).await;
     for Case { path, condition, spellings } in &cases {
@@ -206,7 +213,7 @@ async fn a_rule_allows_only_what_the_application_gets_as_it_is_written() {
             let is_met = match condition {
                 _ if condition["present"] == true => !received.is_empty(),
                 _ if condition["prefix"].is_string() => received.starts_with(value),
-                _ => received == value && !condition.to_string().contains("\\n"),
+                _ => received == value,
             };
             assert!(is_met && request.target() == path, "{condition} allows {fields:?}");
         }
@@ -241,7 +248,9 @@ async fn a_rule_denies_each_spelling_of_a_path_a_method_and_a_claim() {
         (json!({ "claims": { "name": ["Eve\n"] } }), "GET /", bearer(json!({ "name": "Eve" }))),
     ];
     let denying = setup.denying(table.iter().map(|(part, ..)| part.clone())).await;
-    let allowed = table.iter().filter(|(part, ..)| !part.to_string().contains("{36}"));
+    let is_for_denial =
+        |part: &Value| ["{36}", "\\n"].iter().any(|text| part["permissions"].to_string().contains(text));
+    let allowed = table.iter().filter(|(part, ..)| !is_for_denial(part));
     let allowing = Sidecar::start(
         setup.config(&allowed.map(|(part, ..)| rule("allow", part.clone())).collect::<Vec<_>>()),
     )
@@ -258,7 +267,7 @@ async fn a_rule_denies_each_spelling_of_a_path_a_method_and_a_claim() {
 }
 
 #[tokio::test]
-async fn a_rule_that_cannot_work_loads_and_fails_the_strict_check() {
+async fn a_rule_that_cannot_work_fails_the_strict_check() {
     let setup = Setup::new().await;
     let header = |condition: Value| json!({ "headers": [condition] });
     for (action, permission, is_sound) in [
@@ -278,6 +287,7 @@ async fn a_rule_that_cannot_work_loads_and_fails_the_strict_check() {
         ("allow", header(json!({ "name": "expect", "present": false })), false),
     ] {
         let rule = rule(action, json!({ "permissions": [permission] }));
-        assert_eq!(setup.passes_strict_check(rule.clone()), is_sound, "{rule}");
+        assert_eq!(setup.passes_check(rule.clone(), &["--strict"]), is_sound, "{rule}");
+        assert!(action == "allow" || setup.passes_check(rule.clone(), &[]) == is_sound, "{rule}");
     }
 }

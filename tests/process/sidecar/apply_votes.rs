@@ -24,7 +24,7 @@ async fn a_dry_run_needs_the_permissions_of_the_real_run() {
     let created = String::from_utf8(run(&["token", "new", "--token-file", &token]).stdout).expect("UTF-8");
     let digest = created.split('"').nth(1).expect("a digest");
     let Pair { server, client, folder } = Pair::start(json!({ "admin": { "operator_token": digest } })).await;
-    let rule = "intentions:\n  all: { source: batch, action: deny }\n";
+    let rule = "intentions:\n  all: { source: anonymous, action: deny }\n";
     for document in [rule.to_owned(), format!("{rule}rollout: {{ name: first }}\n")] {
         let mesh = write(&folder, "a.yaml", document);
         for sidecar in [&server, &client] {

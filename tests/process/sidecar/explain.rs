@@ -161,7 +161,7 @@ impl Shop {
             json!({ "name": "keep", "source": "web", "action": "deny", "permissions": [{ "methods": ["DELETE"] }] }),
         ];
         let callee = |name, join: &[&str], rules: &[Value]| {
-            let jwt = json!([{ "issuer": ISSUER, "jwks_file": folders[0].path("jwks.json") }]);
+            let jwt = json!([{ "issuer": ISSUER, "audiences": ["web"], "required": false, "jwks_file": folders[0].path("jwks.json") }]);
             let own = json!({ "admin": admin, "intentions": { "rules": rules, "jwt": jwt } });
             Sidecar::start(secured(with(api(name, join, &app), own), &folders[0]))
         };
@@ -195,7 +195,7 @@ async fn ports_and_exceptions_are_explained_as_they_are_enforced() {
         "intentions": {
             "rules": [
                 { "source": "web", "action": "allow", "ports": [port], "except": { "permissions": [{ "path": "/admin" }] } },
-                { "source": "web", "action": "deny", "ports": [1] },
+                { "source": "web", "action": "allow", "ports": [1] },
                 { "source": "*", "action": "deny", "except": { "sources": ["web"] } },
             ],
             "ext_authz": { "service": "authz", "except": { "permissions": [{ "path": "/healthz" }] } },

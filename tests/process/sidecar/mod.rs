@@ -9,6 +9,7 @@ mod change_preview;
 mod change_votes;
 pub(crate) mod conditions;
 mod connection_views;
+mod denials;
 mod drain;
 mod enforcement;
 mod explain;

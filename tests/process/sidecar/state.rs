@@ -429,8 +429,9 @@ async fn a_change_that_one_sidecar_rejects_is_not_written() {
     let pair = Pair::start(json!({ "services": { "api": { "endpoints": ["127.0.0.1:9"] } } })).await;
     // A shared rule cannot replace a rule in the file.
     let Pair { server, mut client, folder } = pair;
-    client
-        .edit(json!({ "intentions": { "rules": [{ "name": "own", "source": "batch", "action": "deny" }] } }));
+    client.edit(
+        json!({ "intentions": { "rules": [{ "name": "own", "source": "anonymous", "action": "deny" }] } }),
+    );
     eventually("the client reloads its config with the rule", async || {
         client
             .admin_request("POST", "/v1/reload", "")
@@ -439,7 +440,8 @@ async fn a_change_that_one_sidecar_rejects_is_not_written() {
             .map(drop)
     })
     .await;
-    let document = "routes:\n  a: { service: api }\nintentions:\n  own: { source: x, action: deny }\n";
+    let document =
+        "routes:\n  a: { service: api }\nintentions:\n  own: { source: anonymous, action: deny }\n";
     let (code, output) = apply(&server, &folder, document, &[]);
     assert!(code == Some(7) && output.contains("client: ") && output.contains("`own`"), "{code:?} {output}");
     assert_eq!(

@@ -176,7 +176,7 @@ async fn nothing_is_deleted_because_a_file_was_skipped() {
 #[tokio::test]
 async fn findings_of_all_sidecars_are_shown_where_they_were_typed() {
     let Pair { server, mut client, folder } = Pair::start(api()).await;
-    let rules = json!([{ "name": "own", "source": "batch", "action": "deny" }]);
+    let rules = json!([{ "name": "own", "source": "anonymous", "action": "deny" }]);
     client.edit(json!({ "intentions": { "rules": rules } }));
     assert_eq!(client.reload().await.0, 200);
     until_current(&server, 2).await;
@@ -184,7 +184,12 @@ async fn findings_of_all_sidecars_are_shown_where_they_were_typed() {
     for (entry, expected, place, typed) in [
         ("routes:\n  pay:\n    service: api\n    subset: { version: 1.10 }\n", 3, "b.yaml:6:24", "\"1.10\""),
         ("routes:\n  pay:\n    service: apj\n", 3, "b.yaml:5:14", "did you mean `api`?"),
-        ("intentions:\n  own: { source: x, action: deny }\n", 7, "b.yaml:4:3", "own: { source: x"),
+        (
+            "intentions:\n  own: { source: anonymous, action: deny }\n",
+            7,
+            "b.yaml:4:3",
+            "own: { source: anonymous",
+        ),
     ] {
         write(&folder, "team/b.yaml", format!("# ours\n---\n{entry}").replace('\n', "\r\n"));
         for flags in [&["--dry-run"][..], &[]] {

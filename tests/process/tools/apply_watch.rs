@@ -141,7 +141,7 @@ async fn shared_configuration_is_kept_in_sync_with_a_directory() {
 async fn the_change_log_records_the_message_and_the_votes_of_a_change() {
     let Pair { server, mut client, folder } = Pair::start(api()).await;
     let files = folder.0.join("shared.yaml").display().to_string();
-    let rule = "intentions:\n  own: { source: x, action: deny }\n";
+    let rule = "intentions:\n  own: { source: anonymous, action: deny }\n";
     fs::write(&files, format!("routes:\n  a: {{ service: api }}\n{rule}")).expect("the file is writable");
     let apply =
         |flags: &[&str]| outrigger(&server, &[&["apply", "-f", &files, "--owner", "team"], flags].concat());
@@ -154,7 +154,7 @@ async fn the_change_log_records_the_message_and_the_votes_of_a_change() {
     // From now on the client rejects the rule, because its file has one with the same name.
     assert_eq!(outrigger(&server, &["intentions", "rm", "own"]).0, Some(0));
     assert_eq!((&log()[0]["bundle"]["votes"], &log()[0]["bundle"]["entries"]), (&votes, &json!(1)));
-    let local_rules = json!({ "rules": [{ "name": "own", "source": "batch", "action": "deny" }] });
+    let local_rules = json!({ "rules": [{ "name": "own", "source": "anonymous", "action": "deny" }] });
     client.edit(json!({ "intentions": local_rules }));
     eventually("the client sidecar reloads with its local rule", async || {
         client.admin_request("POST", "/v1/reload", "").await.filter(|answer| answer.status == 200).map(drop)

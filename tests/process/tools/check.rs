@@ -27,7 +27,7 @@ fn the_strict_check_fails_on_each_file_and_directory_that_cannot_be_used() {
     };
     let (missing, below_file) = (folder.0.join("missing/x").display().to_string(), format!("{file}/x"));
     let tls = json!({ "mode": "simple", "server_name": "x.test", "ca_file": missing });
-    let issuer = json!({ "issuer": "a", "jwks_url": "https://x.test/keys", "ca_file": missing });
+    let issuer = json!({ "issuer": "a", "audiences": "any", "required": true, "jwks_url": "https://x.test/keys", "ca_file": missing });
     let export = json!({ "endpoint": "https://x.test:4317", "ca_file": missing });
     let mesh = |data_dir: &str| json!({ "mesh": { "node": "a", "gossip_key": "0123456789abcdef".repeat(4), "data_dir": data_dir } });
     let log = |path: &str| json!({ "telemetry": { "access_log": { "path": path } } });

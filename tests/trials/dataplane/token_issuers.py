@@ -35,7 +35,7 @@ def key_set(key: dict[str, Any]) -> Response:
 @contextlib.contextmanager
 def verifying(respond: Callable[[Request], Response]) -> Iterator[Sidecar]:
     with echo_app() as app, recorder(respond) as (address, requests):
-        issuer = {"issuer": ISSUER, "jwks_url": f"http://{address}/keys", "required": False}
+        issuer = {"issuer": ISSUER, "audiences": "any", "jwks_url": f"http://{address}/keys", "required": False}
         with Sidecar(base_config(app) | {"intentions": {"default_action": "allow", "jwt": [issuer]}}) as sidecar:
             wait_for(lambda: requests, "the sidecar asks for the keys")
             yield sidecar

@@ -38,7 +38,7 @@ pub use self::{
     },
     touched::{RequestFilter, SidecarTraffic, TouchedRequests, Usage},
     votes::{
-        AccessEffect, AccessShift, HiddenPart, LowRateLimit, Poll, RouteCapture, ShortTimeout, TrafficEffect,
-        TrafficShift, Vote,
+        AccessEffect, AccessShift, ClosingRule, HiddenPart, LowRateLimit, Poll, RouteCapture, ShortTimeout,
+        TrafficEffect, TrafficShift, Vote,
     },
 };

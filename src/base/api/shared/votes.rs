@@ -32,6 +32,22 @@ pub struct Poll {
     /// What keeps written entries from requests that they are meant for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub hidden: Vec<HiddenPart>,
+    /// The written rules about requests that close all connections to a service with `protocol: tcp`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub closing_rules: Vec<ClosingRule>,
+}
+
+/// A rule that denies some requests, at a service whose connections carry none that a sidecar can see.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct ClosingRule {
+    /// Key of the rule.
+    pub key: String,
+    /// Its `source`, all of whose connections are closed.
+    pub from: String,
+    /// The called service.
+    pub to: String,
 }
 
 /// An entry, or one setting of it, that something else keeps from some or all of its requests.

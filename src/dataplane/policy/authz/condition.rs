@@ -10,8 +10,8 @@ use super::{
     is_header_alias, normalise,
 };
 use crate::route::{
-    self, Haystack, HeaderMatch, Needs, PathPattern, ValueMatch, host_without_port, lower_case,
-    normalise_authority, normalise_host, upgrade_matches, value_matches,
+    self, Haystack, HeaderMatch, Needs, PathPattern, Pattern, ValueMatch, WildcardMeaning, host_without_port,
+    lower_case, normalise_authority, normalise_host, upgrade_matches, value_matches,
 };
 use outrigger_types::Claims;
 
@@ -222,7 +222,8 @@ impl CompiledPermission {
         let Permission { methods, path, headers, exact } = permission;
         let path = match (path, action) {
             (PathPattern::Regex(regex), Action::Deny) => PathPattern::Regex(regex.without_line_breaks()),
-            _ => path.clone(),
+            (_, Action::Deny) => resolve_wildcards(path).unwrap_or_else(|| path.clone()),
+            (_, Action::Allow) => path.clone(),
         };
         let loose_path = (action == Action::Deny && !exact).then(|| PathMatcher::loose(&path)).flatten();
         let headers = match action {
@@ -323,6 +324,25 @@ impl PathMatcher {
             Action::Deny => raw || view.path.normalised().any(|path| self.normalised.matches(path)),
         }
     }
+}
+
+/// Returns the pattern that a path with wildcards stands for in a rule that denies; `None` if it has none.
+fn resolve_wildcards(path: &PathPattern) -> Option<PathPattern> {
+    let mut regex = match WildcardMeaning::of(path)? {
+        WildcardMeaning::Prefix(prefix) => return Some(PathPattern::Prefix(prefix)),
+        WildcardMeaning::Regex(regex) => regex,
+    };
+
+    // A regular expression is not normalised later, as a text is.
+    if let Some(WildcardMeaning::Regex(normalised)) =
+        WildcardMeaning::of(&map_text(path, normalise::normalise_path))
+        && normalised != regex
+    {
+        regex = format!("{regex}|{normalised}");
+    }
+
+    // What is too large to compile must not deny less.
+    Some(Pattern::compile(&regex).map_or(PathPattern::Any, PathPattern::Regex))
 }
 
 /// Applies `change` to the text of a path or prefix.

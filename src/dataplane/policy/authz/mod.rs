@@ -184,7 +184,7 @@ pub enum Scope {
 
 impl Scope {
     /// Returns the permissions; `None` if the rule applies to everything.
-    fn permissions(&self) -> Option<&[Permission]> {
+    pub fn permissions(&self) -> Option<&[Permission]> {
         match self {
             Self::Everything => None,
             Self::Permissions(permissions) | Self::Role(_, permissions) => Some(permissions),

@@ -225,6 +225,24 @@ fn prefixes_end_at_segments_and_other_paths_are_exact() {
 }
 
 #[test]
+fn a_wildcard_in_a_path_denies_but_never_allows() {
+    for (written, denied, free) in [
+        ("/admin/*", &["/admin", "/admin/users/7", "/ADMIN/x", "/%61dmin/x"][..], "/administrator"),
+        ("/users/{id}/keys", &["/users/7/keys", "/Users/7/keys/", "//users/7;a/keys"], "/users/7"),
+        ("/%61/*.php", &["/a/b/c.php", "/%61/c.PHP"], "/a/c.html"),
+    ] {
+        let scope = || permission(&[], PathPattern::Exact(written.into()), vec![]);
+        let denying = policy(vec![allow("web"), rule("web", Action::Deny, scope())]);
+        let allowing = policy(vec![rule("web", Action::Allow, scope())]);
+        for path in denied {
+            assert!(!passes(&denying, "web", &get(path)), "{written} {path}");
+            assert!(!passes(&allowing, "web", &get(path)), "{written} {path}");
+        }
+        assert!(passes(&denying, "web", &get(free)), "{written}");
+    }
+}
+
+#[test]
 fn an_ambiguous_path_is_denied_if_any_variant_matches_and_allowed_only_if_all_do() {
     let denied = with(Action::Allow, vec![rule("web", Action::Deny, under("/admin"))]);
     for path in [

@@ -73,7 +73,7 @@ impl PathPattern {
     }
 
     /// Whether the pattern matches `path`.
-    pub(crate) fn matches(&self, path: &str) -> bool {
+    pub fn matches(&self, path: &str) -> bool {
         match self {
             Self::Any => true,
             Self::Exact(expected) => expected == path,

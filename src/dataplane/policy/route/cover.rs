@@ -2,10 +2,9 @@
 //! `shadow`.
 
 use http::{Method, header};
-use regex::Regex;
 
 use super::{
-    PathPattern, RouteMatch, ValueMatch,
+    PathPattern, Pattern, RouteMatch, ValueMatch,
     conditions::value_matches,
     prefix::{prefix_key, strip_path_prefix},
 };
@@ -36,7 +35,10 @@ pub(super) fn start(path: &PathPattern) -> &str {
         PathPattern::Exact(path) => path,
         PathPattern::Prefix(prefix) => prefix_key(prefix),
         PathPattern::Regex(regex) => {
-            let Some(text) = unanchored(regex).filter(|text| !text.contains('|')) else { return "" };
+            let text = unanchored(regex);
+            if text.contains('|') {
+                return "";
+            }
             let (plain, rest) = text.split_at(text.bytes().take_while(|byte| is_plain(*byte)).count());
             let is_last_optional = rest.starts_with(['?', '*', '{', '+']);
             &plain[..plain.len().saturating_sub(usize::from(is_last_optional))]
@@ -45,13 +47,14 @@ pub(super) fn start(path: &PathPattern) -> &str {
 }
 
 /// Returns the only text that `regex` matches, if it is written as one.
-pub(super) fn literal(regex: &Regex) -> Option<&str> {
-    unanchored(regex).filter(|text| text.bytes().all(is_plain))
+pub(super) fn literal(regex: &Pattern) -> Option<&str> {
+    let text = unanchored(regex);
+    text.bytes().all(is_plain).then_some(text)
 }
 
 /// Returns `/api` for `/api.*` and `/api(/.*)?`.
-pub(super) fn stem(regex: &Regex) -> Option<&str> {
-    let text = unanchored(regex)?;
+pub(super) fn stem(regex: &Pattern) -> Option<&str> {
+    let text = unanchored(regex);
     let stem = text.strip_suffix(ANY_TEXT).or_else(|| text.strip_suffix(ANY_SEGMENTS))?;
     stem.bytes().all(is_plain).then_some(stem)
 }
@@ -67,7 +70,7 @@ fn covers_path(wide: &PathPattern, narrow: &RouteMatch) -> bool {
     }
 }
 
-fn regex_covers(regex: &Regex, narrow: &RouteMatch) -> bool {
+fn regex_covers(regex: &Pattern, narrow: &RouteMatch) -> bool {
     let Some(stem) = stem(regex) else { return false };
     // Only `OPTIONS *` has a path without a slash.
     let has_slash = !narrow.methods.is_empty() && !narrow.methods.contains(&Method::OPTIONS);
@@ -75,7 +78,7 @@ fn regex_covers(regex: &Regex, narrow: &RouteMatch) -> bool {
         "" if has_slash => "/",
         start => start,
     };
-    if unanchored(regex).is_some_and(|text| text.ends_with(ANY_TEXT)) {
+    if unanchored(regex).ends_with(ANY_TEXT) {
         return start.starts_with(stem);
     }
     // `/api` as a prefix ends with its segment; the start of a regex need not.
@@ -93,15 +96,11 @@ fn implies(given: &ValueMatch, wanted: &ValueMatch) -> bool {
     }
 }
 
-/// Returns the text of `regex` between its anchors; `None` without them.
-fn unanchored(regex: &Regex) -> Option<&str> {
-    let text = regex.as_str().strip_prefix('^')?.strip_suffix('$')?;
-    // The configuration adds a group and anchors to what the user wrote, which may have anchors of its own.
-    let Some(text) = text.strip_prefix("(?:").and_then(|text| text.strip_suffix(')')) else {
-        return Some(text);
-    };
+/// Returns the text of `regex` without the anchors that its author may have written.
+fn unanchored(regex: &Pattern) -> &str {
+    let text = regex.written();
     let text = text.strip_prefix('^').unwrap_or(text);
-    Some(text.strip_suffix('$').unwrap_or(text))
+    text.strip_suffix('$').unwrap_or(text)
 }
 
 /// Whether the byte stands for itself in a regex.

@@ -5,6 +5,7 @@
 //! the weighted split), `sample` copies requests, and `replay` compares the routing of two configurations.
 
 mod action;
+mod alphabet;
 mod conditions;
 mod cover;
 mod host;
@@ -19,6 +20,7 @@ mod sample;
 mod shadow;
 mod shortlist;
 mod table;
+mod wildcards;
 
 pub use super::request::RequestView;
 pub use action::{RequestOrigin, TargetError, pick_target, redirect_location, rewrite_target};
@@ -29,6 +31,7 @@ pub use replay::{Flows, RouteDestination, Routing};
 pub use sample::{MatchCriteria, Sample};
 pub use shadow::{ShadowIndex, shadowed};
 pub use table::RouteTable;
+pub use wildcards::WildcardMeaning;
 
 pub(crate) use conditions::{header_matches, upgrade_matches, value_matches};
 pub(crate) use host::lower_case;

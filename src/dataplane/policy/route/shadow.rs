@@ -149,7 +149,7 @@ fn path_key(path: &PathPattern) -> PathKey<'_> {
     match path {
         PathPattern::Exact(path) => PathKey::Exact(path),
         PathPattern::Regex(regex) => {
-            cover::stem(regex).map_or(PathKey::Regex(regex.as_str()), PathKey::Below)
+            cover::stem(regex).map_or(PathKey::Regex(regex.written()), PathKey::Below)
         }
         PathPattern::Prefix(prefix) => PathKey::Prefix(prefix_key(prefix)),
         PathPattern::Any => PathKey::Any,
@@ -163,7 +163,7 @@ fn conditions(route: &RouteMatch) -> impl Iterator<Item = ConditionKey<'_>> {
         let value = match value {
             ValueMatch::Exact(text) => (EXACT, text.as_str()),
             ValueMatch::Prefix(text) => (1, text.as_str()),
-            ValueMatch::Regex(regex) => (2, regex.as_str()),
+            ValueMatch::Regex(regex) => (2, regex.written()),
             ValueMatch::Present(true) => (3, ""),
             ValueMatch::Present(false) => (4, ""),
         };

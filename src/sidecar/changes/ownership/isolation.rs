@@ -222,8 +222,8 @@ fn rollout(changes: &Value) -> Value {
 fn sidecar(service: &str) -> Base {
     let file = json!({
         "version": 1,
-        "service": { "name": service, "address": "192.0.2.1:8080", "tags": { "version": "v1" } },
-        "mtls": { "mode": "disabled" },
+        "service": { "name": service, "address": "127.0.0.1:8080", "tags": { "version": "v1" } },
+        "mtls": { "ca": { "cert_file": "/a", "key_file": "/b", "ca_file": "/c" } },
         "mesh": { "node": "any", "gossip_key": "0123456789abcdef".repeat(4), "data_dir": "none" },
         "services": { "bank": {}, "pay1": {}, "shop": {} },
         "intentions": { "rules": [{ "name": "own", "source": "pay1", "action": "deny" }] },

@@ -7,9 +7,12 @@ use outrigger_api::shared::Vote;
 use outrigger_config::{Record, RecordKind, Succession};
 use outrigger_membership::Facts;
 
-/// The changed entries that have a setting of release 0.6.
+/// The changed entries that older sidecars cannot read, or misread.
 pub(super) struct NewSettings<'r> {
+    /// Those with a setting of release 0.6.
     entries: Vec<(&'r Record, &'static str)>,
+    /// The rules that deny by a wildcard.
+    wildcards: Vec<&'r Record>,
     succession: Succession,
 }
 
@@ -23,8 +26,9 @@ pub(super) struct Unreadable {
 impl<'r> NewSettings<'r> {
     pub(super) fn of(records: &'r [Record], changed: &HashSet<String>) -> Self {
         let changed = records.iter().filter(|record| changed.contains(&record.key()));
-        let entries = changed.filter_map(|record| Some((record, record.setting_of_0_6()?))).collect();
-        Self { entries, succession: Succession::of(records) }
+        let entries = changed.clone().filter_map(|record| Some((record, record.setting_of_0_6()?))).collect();
+        let wildcards = changed.filter(|record| record.denying_wildcard().is_some()).collect();
+        Self { entries, wildcards, succession: Succession::of(records) }
     }
 
     /// `None` if the member with `facts` can read all entries that may apply to it.
@@ -32,6 +36,11 @@ impl<'r> NewSettings<'r> {
         &self,
         facts @ Facts { service, node, tags, .. }: &Facts,
     ) -> Option<Unreadable> {
+        if let Some(reason) =
+            self.wildcards.iter().find_map(|rule| ignored_wildcard(rule, facts, &self.succession))
+        {
+            return Some(Unreadable { reason, is_instance: true });
+        }
         if facts.knows_release_0_6() {
             return None;
         }
@@ -58,6 +67,20 @@ impl<'r> NewSettings<'r> {
         );
         Some(Unreadable { reason, is_instance: is_own(record) })
     }
+}
+
+/// Why the member with `facts` applies `rule` without denying what it says; `None` unless it does.
+pub(super) fn ignored_wildcard(rule: &Record, facts: &Facts, succession: &Succession) -> Option<String> {
+    if facts.knows_release_0_7() {
+        return None;
+    }
+    let meaning = rule.denying_wildcard()?;
+    rule.may_apply_to(succession, &facts.service, &facts.node, &facts.tags).then(|| {
+        format!(
+            "it runs a release before 0.7, which takes the wildcard in `{}` literally and denies nothing by it; write `{meaning}`",
+            rule.key()
+        )
+    })
 }
 
 impl Unreadable {
@@ -129,6 +152,26 @@ mod tests {
         ] {
             assert!(reason(text, "pdf").contains(expected), "{text}");
             assert_eq!(reason(text, "web"), "");
+        }
+    }
+
+    #[test]
+    fn a_sidecar_of_release_0_6_objects_to_a_wildcard_that_denies() {
+        let member = |service, features: &str| Facts {
+            tags: Tags::new([(FEATURES.to_owned(), features.to_owned())]),
+            ..facts(service, "eu")
+        };
+        for rule in [
+            "{ source: web, destination: pdf, action: deny, permissions: [{ path: /admin/* }] }",
+            "{ source: web, destination: pdf, action: allow, except: { permissions: [{ path_prefix: /admin/* }] } }",
+        ] {
+            let records = [Record::from_key("intentions/a", rule.into()).unwrap()];
+            let settings = NewSettings::of(&records, &[records[0].key()].into());
+
+            let objection = settings.unreadable_for(&member("pdf", "r6")).unwrap();
+            assert!(objection.reason.ends_with("write `path_prefix: /admin`"), "{}", objection.reason);
+            assert!(settings.unreadable_for(&member("web", "r6")).is_none());
+            assert!(settings.unreadable_for(&member("pdf", ALL_FEATURES)).is_none());
         }
     }
 

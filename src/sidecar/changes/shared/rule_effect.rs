@@ -1,10 +1,10 @@
 //! Predicts the effect of changed access rules: each sidecar replays the calls that it got on the new rules, and shares
 //! only counts by caller.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use outrigger_api::shared::{AccessEffect, AccessShift};
-use outrigger_config::RecordKind;
+use outrigger_api::shared::{AccessEffect, AccessShift, ClosingRule};
+use outrigger_config::{Record, RecordKind, RecordStatus};
 use outrigger_policy::authz::{Action, EnforcementMode, Policy};
 use outrigger_snapshot::recent_callers::SampledCall;
 use outrigger_types::SpiffeId;
@@ -70,6 +70,36 @@ pub(super) fn total<'a>(
     }
     AccessEffect { items: sums.into_values().collect(), missing }
 }
+
+/// The `changed` rules that would close all connections here, with or without recent calls. The called service is left for the
+/// receiver.
+pub(super) fn closing_rules(
+    records: &[Record],
+    statuses: &[RecordStatus],
+    changed: &HashSet<String>,
+) -> Vec<ClosingRule> {
+    let closing = records.iter().zip(statuses).filter(|(_, status)| status.closes_connections());
+    let rules = closing.map(|(record, _)| ClosingRule {
+        key: record.key(),
+        from: record.field("source").unwrap_or_default(),
+        to: String::new(),
+    });
+    rules.filter(|rule| changed.contains(&rule.key)).take(MAX_CLOSING_RULES).collect()
+}
+
+/// Joins what the sidecars of these services have found.
+pub(super) fn total_closing<'a>(
+    reports: impl Iterator<Item = (&'a str, &'a [ClosingRule])>,
+) -> Vec<ClosingRule> {
+    let mut distinct = BTreeSet::new();
+    for (service, rules) in reports {
+        distinct.extend(rules.iter().map(|rule| ClosingRule { to: service.to_owned(), ..rule.clone() }));
+    }
+    distinct.into_iter().take(MAX_CLOSING_RULES).collect()
+}
+
+/// Keeps votes and warnings short.
+const MAX_CLOSING_RULES: usize = 50;
 
 #[cfg(test)]
 mod tests {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use super::neighbours::other_sidecars;
+use super::{neighbours::other_sidecars, older_release::ignored_wildcard};
 use crate::{audience::Audience, backend::SidecarsQuery, pods::PodView};
 use outrigger_api::shared::{LeftOutEntry, SidecarList, SidecarStanding};
 use outrigger_config::Succession;
@@ -179,6 +179,10 @@ fn unenforced(Running { bundle, shared, .. }: &Running, request: &StatusRequest)
         return Some("it has `intentions.mode: audit`, and rejects no call".to_owned());
     }
     let mut written = shared.records.iter().filter(|one| one.revision == request.revision);
+    let mut denials = written.clone().filter(|written| written.record.denies());
+    if let Some(fault) = denials.find_map(|denial| denial.fault.clone()) {
+        return Some(fault);
+    }
     let in_vain = written.find(|one| {
         one.record.kind == RecordKind::Intention && bundle.denies_in_vain(&one.record.name) == Some(true)
     })?;
@@ -260,6 +264,8 @@ pub async fn query_all(
     let (asked, spared): (Vec<_>, Vec<_>) = run_blocking(|| {
         others.into_iter().partition(|(_, facts)| !calls.shares_store(facts) || audience.includes(facts))
     });
+    let shared = &*state.running().shared;
+    let succession = &Succession::of(shared.records.iter().map(|stored| &stored.record));
     let query_member = |(member, facts): (Arc<Member>, Arc<Facts>)| async move {
         // Nobody calls it, whatever it allows.
         let is_revoked = is_for_change && calls.view().is_revoked(&member);
@@ -269,6 +275,9 @@ pub async fn query_all(
         } else {
             None
         };
+        let result = result.map(|answer| {
+            answer.map(|status| with_ignored_wildcards(status, &facts, request, (shared, succession)))
+        });
         SidecarStanding {
             access: if is_revoked { Some(false) } else { access(&facts) },
             ..item((&facts.node, &facts.service), request, result.as_ref())
@@ -291,6 +300,36 @@ pub async fn query_all(
     items.push(if is_spared { SidecarStanding { state: ELSEWHERE.to_owned(), ..own } } else { own });
     items.sort_by(|one, other| one.node.cmp(&other.node));
     SidecarList { key, revision: revision.0, not_asked, items }
+}
+
+/// Corrects the `status` of an older member, which reports a rule as applied whose wildcards deny nothing there.
+fn with_ignored_wildcards(
+    mut status: SidecarStatus,
+    facts: &Facts,
+    request: &StatusRequest,
+    (shared, succession): (&SharedView, &Succession),
+) -> SidecarStatus {
+    if facts.knows_release_0_7() {
+        return status;
+    }
+
+    for stored in &shared.records {
+        let Some(reason) = ignored_wildcard(&stored.record, facts, succession) else { continue };
+        let key = stored.record.key();
+        match &request.key {
+            Some(asked) if *asked != key => continue,
+            Some(_) => status.state = Some("quarantined".to_owned()),
+            None => {}
+        }
+
+        if request.key.is_some() || stored.revision == request.revision {
+            status.unenforced = Some(reason.clone());
+        }
+        if status.left_out.len() < MAX_REJECTED {
+            status.left_out.push(LeftOutEntry { key, revision: stored.revision.0, reason });
+        }
+    }
+    status
 }
 
 /// Whether the member has left this sidecar's store for a restored one, whose revisions are all higher.

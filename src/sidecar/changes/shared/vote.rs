@@ -33,7 +33,7 @@ use crate::{
     recent_counts::{LastMinute, by_route},
 };
 use outrigger_api::{
-    shared::{AccessShift, HiddenPart, Poll, RouteCapture, ShortTimeout, Vote},
+    shared::{AccessShift, ClosingRule, HiddenPart, Poll, RouteCapture, ShortTimeout, Vote},
     sidecar::ConfigFindings,
 };
 use outrigger_config::{KnownServices, Record, RecordStatus, UnknownNames};
@@ -98,6 +98,8 @@ struct Prediction {
     verdicts: Option<Verdicts>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     hidden: Vec<HiddenPart>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    closing_rules: Vec<ClosingRule>,
 }
 
 /// A poll with only the exceeded limits and the hidden parts of entries, from predictions with their services.
@@ -107,6 +109,9 @@ fn findings<'a>(all: impl Iterator<Item = (&'a str, &'a Prediction)> + Clone) ->
     Poll {
         timeouts: limit_effect::total_timeouts(timeouts),
         rate_limits: limit_effect::total_loads(loads),
+        closing_rules: rule_effect::total_closing(
+            all.clone().map(|(service, one)| (service, &one.closing_rules[..])),
+        ),
         hidden: hidden::total(all.map(|(service, one)| (service, &one.hidden[..]))),
         ..Poll::default()
     }
@@ -247,6 +252,7 @@ impl Voter {
                 verdicts: is_judged
                     .then(|| no_effect::judge(&running, (records, &proposed), changed, &flows)),
                 hidden: hidden.unwrap_or_default(),
+                closing_rules: rule_effect::closing_rules(records, &proposed.statuses, changed),
             };
             (prediction, concerned)
         })

@@ -246,8 +246,8 @@ fn keys_of_the_application_need_inbound_requests() {
         ("", &format!("{closed}\nintentions: {{ rules: [] }}"), &[]),
         (
             "",
-            &format!("{closed}\nintentions: {{ jwt: [{{ issuer: a, jwks_file: /a }}] }}"),
-            &["intentions.jwt"],
+            &format!("{closed}\nintentions: {{ rules: [{{ source: anonymous, action: allow }}] }}"),
+            &["intentions.rules"],
         ),
     ];
     for (keys, more, names) in cases {

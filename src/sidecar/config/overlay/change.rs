@@ -1,6 +1,6 @@
 //! Checks a change of several records: on a running sidecar, or without a mesh.
 
-use super::{Base, KnownServices, Record, RecordStatus, SavedEnvironment, UnknownNames};
+use super::{Base, KnownServices, Record, RecordStatus, SavedEnvironment, UnknownNames, regex_budget};
 use crate::{
     Findings, Severity, Text, codes,
     report::{Report, error},
@@ -22,6 +22,8 @@ impl Base {
         unknown_names: UnknownNames,
     ) -> Result<Vec<Findings>, Vec<Findings>> {
         let changed: Vec<&Record> = after.iter().filter(|record| is_changed(record)).collect();
+        regex_budget::check((before, after), &changed).map_err(|findings| vec![findings])?;
+
         let statuses = self.apply_records(after, &changed).statuses;
         let warnings = |(record, status): (&Record, &RecordStatus)| match status {
             RecordStatus::Applied(warnings) => is_changed(record).then(|| Some(warnings.clone())),
@@ -55,7 +57,12 @@ impl Base {
 
     /// Returns the errors and warnings about `records`, as the whole shared configuration of this sidecar.
     pub fn findings_of(&self, records: &[Record]) -> Vec<ConfigFindings> {
-        let statuses = self.apply_records(records, &records.iter().collect::<Vec<_>>()).statuses;
+        let all: Vec<&Record> = records.iter().collect();
+        if let Err(findings) = regex_budget::check((&[], records), &all) {
+            return vec![findings.to_document()];
+        }
+
+        let statuses = self.apply_records(records, &all).statuses;
         let document = |status: &RecordStatus| match status {
             RecordStatus::Applied(findings)
             | RecordStatus::Quarantined(findings)
@@ -72,7 +79,14 @@ pub fn findings_of(records: &[Record]) -> Vec<ConfigFindings> {
     let text = Text::read("any sidecar", ANY_SIDECAR.as_bytes()).expect("reading from memory succeeds");
     let base =
         Base::load(&text, &SavedEnvironment::default()).expect("the constant is a valid configuration");
-    let of_file = [codes::UNKNOWN_ROLE, codes::UNKNOWN_SERVICE, codes::NO_IDENTITIES, codes::NOT_FEDERATED];
+    let of_file = [
+        codes::UNKNOWN_ROLE,
+        codes::UNKNOWN_SERVICE,
+        codes::NO_IDENTITIES,
+        codes::NOT_FEDERATED,
+        codes::DENIAL_WITHOUT_MTLS,
+        codes::UNCHECKED_DENIAL,
+    ];
     let mut all = base.findings_of(records);
     for findings in &mut all {
         findings.items.retain(|item| of_file.iter().all(|code| code.id() != item.code));

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use super::{Base, Record, RecordKind, RecordStatus, Succession, only, record::matches_destination};
 use crate::{Config, diagnostic::shorten, report::Report, sections::rule_parts, tree::Node, yaml};
-use outrigger_policy::authz::{
-    Action, EnforcementMode, Intentions, IntentionsParams, RuleParams, RuleSource,
+use outrigger_policy::{
+    authz::{Action, EnforcementMode, Intentions, IntentionsParams, RuleParams, RuleSource},
+    route::{PathPattern, WildcardMeaning},
 };
 
 impl Record {
@@ -15,6 +16,22 @@ impl Record {
         let allows = |node: &Node| node.get("action").is_some_and(|action| action.is("allow"));
         self.kind == RecordKind::Intention
             && self.read_lenient(|node| is_rule(node) && !allows(node)) == Some(true)
+    }
+
+    /// If this rule denies by a path with wildcards, returns the first such path in a form that release 0.6 enforces.
+    pub fn denying_wildcard(&self) -> Option<WildcardMeaning> {
+        if self.kind != RecordKind::Intention {
+            return None;
+        }
+        // The exceptions of a rule that allows deny, too.
+        let list = self.node()?.at(if self.denies() { "permissions" } else { "except.permissions" })?;
+        list.items().iter().find_map(|permission| {
+            let text = |key: &str| Some(permission.get(key)?.scalar()?.text.clone());
+            let path = text("path")
+                .map(PathPattern::Exact)
+                .or_else(|| text("path_prefix").map(PathPattern::Prefix))?;
+            WildcardMeaning::of(&path)
+        })
     }
 
     /// Describes what sidecars do with this record if it is invalid.

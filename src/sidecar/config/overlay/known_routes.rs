@@ -193,7 +193,10 @@ fn readings(base: &Base, records: &[Record], combined: &CombinedConfig) -> Vec<R
     let lacks_default = has_rejected_default(records, combined);
     let reading = |(record, status): (&Record, &RecordStatus)| match status {
         RecordStatus::NotApplicable => Reading::Elsewhere,
-        RecordStatus::Applied(_) if !lacks_default => independent(record).unwrap_or(Reading::Open),
+        // A known route has no findings, and a fault must stay in sight.
+        RecordStatus::Applied(_) if !lacks_default && status.fault().is_none() => {
+            independent(record).unwrap_or(Reading::Open)
+        }
         RecordStatus::Applied(_) | RecordStatus::Quarantined(_) | RecordStatus::Widened(_) => Reading::Open,
     };
     records.iter().zip(&combined.statuses).map(reading).collect()

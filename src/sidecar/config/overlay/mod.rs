@@ -23,6 +23,7 @@ mod quota;
 mod readers;
 mod record;
 mod references;
+mod regex_budget;
 mod shared_file;
 mod source_map;
 mod subject;
@@ -98,6 +99,7 @@ struct Parsed {
     /// The text as a tree; `None` inside if it has findings.
     node: OnceLock<Option<Box<Node>>>,
     route: LastReading,
+    regex_bytes: OnceLock<usize>,
 }
 
 impl PartialEq for Record {
@@ -111,7 +113,7 @@ impl Eq for Record {}
 /// Result for a record.
 #[derive(Clone, Debug)]
 pub enum RecordStatus {
-    /// The record is applied, possibly with warnings.
+    /// The record is applied, possibly with warnings, or with [faults](RecordStatus::fault).
     Applied(Findings),
     /// The record is for other sidecars.
     NotApplicable,
@@ -227,6 +229,20 @@ impl RecordStatus {
         items.find(|item| [codes::SHADOWED, codes::SHADOWED_RULE].contains(&item.code))?.label.as_deref()
     }
 
+    /// If the record is applied although it could not be written today, returns the reason in one line.
+    pub fn fault(&self) -> Option<String> {
+        let Self::Applied(findings) = self else { return None };
+        let first = findings.items().iter().find(|item| item.severity == Severity::Error)?;
+        let label = first.label.as_ref().map_or(String::new(), |label| format!(" ({label})"));
+        let help = first.help.as_ref().map_or(String::new(), |help| format!("; {help}"));
+        Some(format!("{}: {}{label}{help}", first.code.id(), first.message))
+    }
+
+    /// Whether the record is a rule about requests that closes all connections of its callers.
+    pub fn closes_connections(&self) -> bool {
+        matches!(self, Self::Applied(findings) if findings.items().iter().any(|item| item.code == codes::CLOSES_CONNECTIONS))
+    }
+
     /// Returns the reason for the rejection in one line; `None` if the record is not rejected.
     pub fn reason(&self) -> Option<String> {
         let (findings, effect) = match self {
@@ -236,7 +252,9 @@ impl RecordStatus {
             }
             Self::Applied(_) | Self::NotApplicable => return None,
         };
-        let first = findings.items().iter().find(|item| item.severity == Severity::Error)?;
+        // A fault is not why it is rejected.
+        let errors = findings.items().iter().filter(|item| item.severity == Severity::Error);
+        let first = errors.min_by_key(|item| item.code.is_fault())?;
         let label = first.label.as_ref().map_or(String::new(), |label| format!(" ({label})"));
         Some(format!("{}: {}{label}{effect}", first.code.id(), first.message))
     }
@@ -312,7 +330,9 @@ impl Base {
             return Err(quota_exceeded(record));
         }
         all.push(record.clone());
+        regex_budget::check((others, &all), &[record])?;
         match self.apply_records(&all, &[record]).statuses.pop() {
+            Some(RecordStatus::Applied(faults)) if faults.count(Severity::Error) > 0 => Err(faults),
             Some(RecordStatus::Applied(warnings)) => Ok(warnings),
             Some(RecordStatus::Quarantined(errors) | RecordStatus::Widened(errors)) => Err(errors),
             Some(RecordStatus::NotApplicable) | None => Ok(no_findings(record)),

@@ -7,9 +7,7 @@ use crate::{
     Findings, codes,
     report::{Report, error},
     span::Span,
-    tree::Node,
 };
-use outrigger_policy::route::Pattern;
 use outrigger_types::kubernetes::{is_of_cluster, is_port_name};
 
 /// The entries for a Kubernetes cluster have this multiple of the limits. Its servers divide that between the namespaces.
@@ -60,18 +58,6 @@ impl Record {
             RecordKind::Policy => is_of_cluster(&self.name),
             RecordKind::Canary | RecordKind::Task => false,
         }
-    }
-
-    /// Estimates the memory of its regular expressions, without compiling them.
-    pub fn regex_bytes(&self) -> usize {
-        fn below(node: &Node) -> usize {
-            let of_entries = node.entries().iter().map(|entry| match entry.value.scalar() {
-                Some(regex) if entry.key.ends_with("regex") => Pattern::estimated_bytes(&regex.text),
-                _ => below(&entry.value),
-            });
-            of_entries.chain(node.items().iter().map(below)).sum()
-        }
-        self.node().map_or(0, below)
     }
 }
 

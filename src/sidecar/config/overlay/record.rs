@@ -179,18 +179,30 @@ impl Candidate {
         Findings::new(&key, &self.text, Some(&self.node), report)
     }
 
-    /// Converts the warnings about this record. Warnings about the order of entries are dropped if the record is for
-    /// other sidecars.
+    /// Converts the warnings and faults of this record. Those that depend on this sidecar's file or on the order of entries are
+    /// dropped if the record is for other sidecars.
     pub(super) fn warnings(&self, report: Report) -> Findings {
-        if self.applies_here {
-            return self.findings(report);
-        }
+        let local_codes = [
+            codes::SHADOWED,
+            codes::SHADOWED_RULE,
+            codes::DENIAL_WITHOUT_MTLS,
+            codes::UNCHECKED_DENIAL,
+            codes::CLOSES_CONNECTIONS,
+        ];
+        let destination = self.node.get(DESTINATION).and_then(Node::scalar);
+        let is_for_one_service = destination.is_some_and(|name| form::is_name(&name.text, ""));
+
         let mut filtered = Report::default();
-        let order_codes = [codes::SHADOWED, codes::SHADOWED_RULE];
         let (findings, _) = report.finish();
-        findings.into_iter().filter(|finding| !order_codes.contains(&finding.code)).for_each(|finding| {
-            finding.add_to(&mut filtered);
-        });
+        for mut finding in findings {
+            // A rule for several services may do its work at the others.
+            if finding.code == codes::UNCHECKED_DENIAL && !is_for_one_service {
+                finding.severity = Severity::Warning;
+            }
+            if self.applies_here || !local_codes.contains(&finding.code) {
+                finding.add_to(&mut filtered);
+            }
+        }
         self.findings(filtered)
     }
 
@@ -200,7 +212,12 @@ impl Candidate {
         let findings = self.findings(report);
         let is_error = |severity: Severity| severity == Severity::Error;
         let mut errors = findings.items().iter().filter(|item| is_error(item.severity));
-        let file_codes = [codes::UNKNOWN_ROLE, codes::UNKNOWN_SERVICE];
+        let file_codes = [
+            codes::UNKNOWN_ROLE,
+            codes::UNKNOWN_SERVICE,
+            codes::DENIAL_WITHOUT_MTLS,
+            codes::UNCHECKED_DENIAL,
+        ];
         if !self.applies_here && errors.all(|item| file_codes.contains(&item.code)) {
             return RecordStatus::NotApplicable;
         }

@@ -191,7 +191,9 @@ fn deny_rules_are_exempt_from_the_record_limit() {
     let base = base(FILE);
     let overlaid = base.overlay(&records);
     assert_eq!(rules(&overlaid.bundle).len(), MAX_RECORDS + 10);
-    assert!(base.check(&records, &record("intentions/one-more", "{ source: x, action: deny }")).is_ok());
+    assert!(
+        base.check(&records, &record("intentions/one-more", "{ source: anonymous, action: deny }")).is_ok()
+    );
     assert!(base.check(&records, &record("intentions/allowed", "{ source: x, action: allow }")).is_ok());
 }
 

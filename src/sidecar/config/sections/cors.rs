@@ -11,7 +11,7 @@ use crate::{
     fields::each,
     form,
     keys::{OptionalMapping, keys},
-    report::{Report, error},
+    report::{Report, error, fault},
     tree::Node,
     value,
 };
@@ -38,6 +38,16 @@ keys! {
         "allow_credentials" => allow_credentials: FLAG; aliases ["credentials"],
         "max_age" => max_age: DURATION,
     }
+    check |params, fields, report| {
+        if params.allow_credentials && params.allow_origins.iter().any(OriginPattern::includes_strangers) {
+            fault(codes::OPEN_CORS, fields.span_of("allow_origins"), "every web site could read what your users may read")
+                .label("anybody can have such an origin, and `allow_credentials` is `true`")
+                .help("list your own origins, as in `allow_origins: [\"https://*.shop.example\"]`, or remove `allow_credentials`")
+                .add_to(report);
+            // For a route that is stored already.
+            params.allow_credentials = false;
+        }
+    };
 }
 
 const METHODS: Plain<Names> =

@@ -13,7 +13,9 @@ use super::{
 };
 use crate::{
     codec::{Codec, FLAG, List, Plain, WAIT, text},
-    codes, defaults, form,
+    codes,
+    dead_conditions::{self, Comparison},
+    defaults, form,
     keys::keys,
     report::{Report, error},
     span::Span,
@@ -67,6 +69,8 @@ pub(crate) fn read(node: &Node, report: &mut Report) -> Option<(ExtAuthzParams, 
         ],
     };
     let params = EXT_AUTHZ.read(node, &default, report)?;
+    let excepted = node.at("except.permissions");
+    dead_conditions::check_permissions(&params.except.permissions, excepted, Comparison::Strict, report);
     Some((params, node.get("service").unwrap_or(node).span))
 }
 

@@ -14,11 +14,12 @@ use super::{
 };
 use crate::{
     codec::{Codec, Plain, Words, text},
-    codes, dead_conditions,
+    codes,
+    dead_conditions::{self, Comparison},
     fields::{AllowMissing, Fields, each, named_entries},
     form,
     keys::keys,
-    report::{Report, error, warning},
+    report::{Report, error, fault, warning},
     role::Role as SidecarRole,
     show::{json_list, json_mapping, put},
     span::Span,
@@ -95,10 +96,9 @@ pub(crate) fn read(
     let rules = fields.or("rules", Vec::new(), report, read);
     check_names(&rules, report);
     warn_permissive(fields, &params, report);
-    warn_ineffective_rules(&rules, mtls, report);
+    check_effect(&rules, mtls, report);
     for rule in &rules {
         dead_conditions::warn_on_rule(&rule.params, jwt, rule.span, report);
-        dead_conditions::warn_on_exceptions(&rule.params, rule.span, report);
     }
     params.rules = rules.into_iter().map(|rule| rule.params).collect();
     Intentions::Configured(params)
@@ -150,6 +150,8 @@ fn roles(node: &Node, report: &mut Report) -> Option<Vec<Role>> {
             continue;
         }
         if let Some(permissions) = permissions(&entry.value, report) {
+            // Any rule may use the role, also one that allows.
+            dead_conditions::check_permissions(&permissions, Some(&entry.value), Comparison::Strict, report);
             roles.push((entry.key.as_str().into(), permissions));
         }
     }
@@ -197,7 +199,18 @@ fn rule(
         params.claims = claims(node, report)?;
     }
     params.scope = scope?;
-    is_complete.map(|()| ParsedRule { params, span: node.span, source: fields.span_of("source") })
+    is_complete?;
+
+    let own = params.scope.permissions().unwrap_or_default();
+    dead_conditions::check_permissions(own, node.get("permissions"), params.action.into(), report);
+    let excepted = node.at("except.permissions");
+    dead_conditions::check_permissions(
+        &params.except.permissions,
+        excepted,
+        params.action.opposite().into(),
+        report,
+    );
+    Some(ParsedRule { params, span: node.span, source: fields.span_of("source") })
 }
 
 fn role(node: &Node, roles: &FxHashMap<&str, &Role>, report: &mut Report) -> Option<Scope> {
@@ -261,8 +274,8 @@ fn warn_permissive(fields: &Fields<'_>, params: &IntentionsParams, report: &mut 
     }
 }
 
-/// Warns about rules without effect.
-fn warn_ineffective_rules(rules: &[ParsedRule], mtls: &Mtls, report: &mut Report) {
+/// Reports rules without effect. Whoever writes one that denies believes that something is closed, so that is a fault.
+fn check_effect(rules: &[ParsedRule], mtls: &Mtls, report: &mut Report) {
     let params: Vec<RuleParams> = rules.iter().map(|rule| rule.params.clone()).collect();
     for (rule, winner) in shadowed_rules(&params, &mtls.domain) {
         warning(codes::SHADOWED_RULE, rules[rule].span, "this rule never decides a request")
@@ -272,9 +285,16 @@ fn warn_ineffective_rules(rules: &[ParsedRule], mtls: &Mtls, report: &mut Report
             .add_to(report);
     }
     for rule in rules {
-        let denies_all = rule.params.action == Action::Deny && rule.params.source == RuleSource::Any;
+        let denies = rule.params.action == Action::Deny;
+        let denies_all = denies && rule.params.source == RuleSource::Any;
         if !mtls.has_identities() && rule.params.source != RuleSource::Anonymous && !denies_all {
-            warning(codes::NO_IDENTITIES, rule.source, "this rule never matches")
+            let message = "this rule never matches";
+            let finding = if denies {
+                fault(codes::DENIAL_WITHOUT_MTLS, rule.source, message)
+            } else {
+                warning(codes::NO_IDENTITIES, rule.source, message)
+            };
+            finding
                 .label("without mTLS no caller has an identity")
                 .help("all callers are `anonymous` while `mtls.mode` is `disabled`")
                 .add_to(report);
@@ -282,9 +302,14 @@ fn warn_ineffective_rules(rules: &[ParsedRule], mtls: &Mtls, report: &mut Report
             && !mtls.trusts(id.trust_domain())
         {
             let message = format!("no caller can have an identity of `{}`", id.trust_domain());
-            warning(codes::NOT_FEDERATED, rule.source, message)
+            let finding = if denies {
+                fault(codes::UNCHECKED_DENIAL, rule.source, message)
+            } else {
+                warning(codes::NOT_FEDERATED, rule.source, message)
+            };
+            finding
                 .label("this rule never matches")
-                .help("set the roots of that trust domain in `mtls.federates_with`")
+                .help("correct the identity, or set the roots of that trust domain in `mtls.federates_with`")
                 .add_to(report);
         }
     }

@@ -4,16 +4,17 @@
 use std::{collections::HashMap, path::PathBuf, sync::Arc, time::Duration};
 
 use http::{HeaderName, Uri, header};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::http_edits;
 use crate::{
-    codec::{Codec, DURATION, DurationRange, FLAG, OptionalList, Plain, Size, at_least, text},
-    codes, dead_conditions, defaults,
-    fields::{AllowMissing, Fields, list, named_entries},
+    codec::{Codec, DURATION, DurationRange, FLAG, Plain, Size, at_least, text},
+    codes, defaults,
+    fields::{AllowMissing, Fields, each, list, named_entries},
     form,
     keys::keys,
-    report::{Report, error},
+    report::{Report, error, fault},
+    shape::Shape,
     show::{json_mapping, put},
     span::Span,
     tree::Node,
@@ -36,20 +37,40 @@ const MAX_ISSUER_LEN: usize = 256;
 pub(crate) fn read(node: &Node, report: &mut Report) -> Option<JwtParams> {
     let mut seen: HashMap<Arc<str>, Span> = HashMap::new();
     let mut issuers = Vec::new();
-    for item in list(node, "issuers", report)? {
+    let items = list(node, "issuers", report)?;
+    if items.is_empty() {
+        return error(codes::OPEN_TOKENS, node.span, "`jwt` has no issuer")
+            .label("no token would be verified")
+            .help("add an issuer, or remove `jwt`")
+            .fail(report);
+    }
+
+    for item in items {
         let Some((params, span)) = issuer(item, report) else { continue };
         if let Some(first) = seen.insert(Arc::clone(&params.issuer), span) {
             error(codes::DUPLICATE_NAME, span, "duplicate issuer").repeated(first).add_to(report);
         }
         issuers.push(params);
     }
+
+    // One issuer that requires a token does so for all, so one has to say it.
+    if let Some(first) = items.first()
+        && issuers.len() == items.len()
+        && items.iter().all(|item| item.get("required").is_none())
+    {
+        fault(codes::OPEN_TOKENS, first.span, "`jwt` does not say whether a request needs a token")
+            .of_mapping()
+            .label("needs `required`")
+            .help("add `required: true`; with `required: false`, requests without a token are served")
+            .add_to(report);
+    }
     Some(JwtParams { issuers })
 }
 
 keys! {
-    static JWT: IssuerParams = "jwt", "issuer: https://idp.example, jwks_file: /etc/outrigger/jwks.json" {
+    static JWT: IssuerParams = "jwt", "issuer: https://idp.example, audiences: [web], required: true, jwks_file: jwks.json" {
         "issuer" => issuer: text(name); needs "https://idp.example"; aliases ["iss"],
-        "audiences" => audiences: OptionalList("audiences", text(audience)); aliases ["aud", "audience"],
+        "audiences" => audiences: AUDIENCES; aliases ["aud", "audience"],
         "jwks_file"; aliases ["jwks", "local_jwks"],
         "jwks_url"; aliases ["remote_jwks", "jwks_uri"],
         "secret_file"; aliases ["secret"],
@@ -77,8 +98,13 @@ fn issuer(node: &Node, report: &mut Report) -> Option<(IssuerParams, Span)> {
         forward_token: true,
     };
     let is_complete = JWT.fill(&mut params, &fields, report);
-    let effect = "tokens for every audience are accepted";
-    dead_conditions::warn_on_empty_list(fields.get("audiences"), "audiences", effect, report);
+    if fields.get("audiences").is_none() {
+        fault(codes::OPEN_TOKENS, node.span, "the issuer does not say which audiences its tokens must have")
+            .of_mapping()
+            .label("tokens for every other application would be accepted")
+            .help(AUDIENCES_HELP)
+            .add_to(report);
+    }
     params.source = source(&fields, report)?;
     is_complete.map(|()| (params, fields.span_of("issuer")))
 }
@@ -103,8 +129,29 @@ pub(crate) fn show(JwtParams { issuers }: &JwtParams) -> Value {
     issuers.iter().map(show).collect()
 }
 
-fn audience(node: &Node, report: &mut Report) -> Option<Box<str>> {
-    value::text(node, report).map(Into::into)
+/// The list is empty for `any`.
+const AUDIENCES: Plain<Vec<Box<str>>> = Plain {
+    read: audiences,
+    show: |audiences| if audiences.is_empty() { ANY_AUDIENCE.into() } else { json!(audiences) },
+};
+const ANY_AUDIENCE: &str = "any";
+const AUDIENCES_HELP: &str =
+    "write `audiences: [NAME]` with the `aud` of the tokens for this service, or `audiences: any`";
+
+fn audiences(node: &Node, report: &mut Report) -> Option<Vec<Box<str>>> {
+    report.accepts(node, || [Shape::Word(ANY_AUDIENCE)]);
+    if node.is(ANY_AUDIENCE) {
+        return Some(Vec::new());
+    }
+
+    // Templates write an empty list for a value that is not set.
+    if list(node, "audiences", report)?.is_empty() {
+        return error(codes::OPEN_TOKENS, node.span, "`audiences` is empty")
+            .label("tokens for every other application would be accepted")
+            .help(AUDIENCES_HELP)
+            .fail(report);
+    }
+    each(node, "audiences", report, |node, report| value::text(node, report).map(Box::from))
 }
 
 fn name(node: &Node, report: &mut Report) -> Option<Arc<str>> {

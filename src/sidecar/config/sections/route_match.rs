@@ -12,7 +12,7 @@ use crate::{
     report::{Report, error},
     show::put,
     tree::Node,
-    value, wildcards,
+    value,
 };
 use outrigger_policy::route::{
     HeaderMatch, HostPattern, PathPattern, QueryMatch, RouteMatch, ValueMatch, normalise_host,
@@ -33,15 +33,16 @@ keys! {
     rest { path: _, listeners: _ }
     check |matcher, fields, report| {
         matcher.path = path_pattern(fields, report).unwrap_or_default();
-        for key in ["hosts", "methods", "headers", "query"] {
-            dead_conditions::warn_on_empty_list(fields.get(key), key, "every request meets this condition", report);
-        }
     };
 }
 
 /// `match` of a route; nothing is inherited.
 pub(super) const MATCHER: Plain<RouteMatch> = Plain {
-    read: |node, report| MATCH.read(node, &RouteMatch::default(), report),
+    read: |node, report| {
+        let matcher = MATCH.read(node, &RouteMatch::default(), report)?;
+        dead_conditions::check_route(&matcher, node, report);
+        Some(matcher)
+    },
     show: |matcher| {
         let mut fields = MATCH.to_map(matcher);
         put_path_pattern(&mut fields, &matcher.path);
@@ -96,15 +97,11 @@ fn show_condition(name: &str, value: &ValueMatch) -> Value {
 /// Reads `path`, `path_prefix` or `path_regex`; `None` if all are missing or the value is invalid.
 pub(super) fn path_pattern(fields: &Fields<'_>, report: &mut Report) -> Option<PathPattern> {
     let (key, node) = fields.one_of(&["path", "path_prefix", "path_regex"], AllowMissing::Yes, report)?;
-    if key != "path_regex" {
-        wildcards::warn_on_wildcard(node, report);
-    }
-    let path = match key {
+    match key {
         "path" => form::path(node, report).map(PathPattern::Exact),
         "path_prefix" => form::path(node, report).map(PathPattern::Prefix),
         _ => form::regex(node, report).map(PathPattern::Regex),
-    };
-    path.inspect(|path| dead_conditions::warn_on_path(path, node.span, report))
+    }
 }
 
 fn host_pattern(node: &Node, report: &mut Report) -> Option<HostPattern> {
@@ -136,9 +133,7 @@ pub(super) fn header(node: &Node, report: &mut Report) -> Option<HeaderMatch> {
     let fields = Fields::open(node, &VALUE_MATCH, report)?;
     let name = fields.required("name", "name: x-canary", report, form::header_name);
     let value = condition(&fields, report);
-    let header = HeaderMatch { name: name?, value: value? };
-    dead_conditions::warn_on_header(&header, node.span, report);
-    Some(header)
+    Some(HeaderMatch { name: name?, value: value? })
 }
 
 fn query(node: &Node, report: &mut Report) -> Option<QueryMatch> {
@@ -150,11 +145,10 @@ fn query(node: &Node, report: &mut Report) -> Option<QueryMatch> {
 
 fn condition(fields: &Fields<'_>, report: &mut Report) -> Option<ValueMatch> {
     let (key, node) = fields.one_of(&["exact", "prefix", "regex", "present"], AllowMissing::No, report)?;
-    let condition = match key {
+    match key {
         "exact" => value::text(node, report).map(|text| ValueMatch::Exact(text.to_owned())),
         "prefix" => value::text(node, report).map(|text| ValueMatch::Prefix(text.to_owned())),
         "regex" => form::regex(node, report).map(ValueMatch::Regex),
         _ => value::flag(node, report).map(ValueMatch::Present),
-    };
-    condition.inspect(|condition| dead_conditions::warn_on_value(condition, node.span, report))
+    }
 }

@@ -217,6 +217,10 @@ catalogue! {
         /// The message says why.
         SharedLeftOut = "shared-left-out", Warning, [Shared], Counted, "the shared entry `{}` is rejected by this sidecar: ",
             "correct the entry, or the local configuration that it requires";
+        /// A shared entry is in use, but [does not do what it says](access.md#rules-that-cannot-work), such as a deny rule that can
+        /// never match. The message says what to write.
+        SharedFaulty = "shared-faulty", Warning, [], Logged, "the shared entry `{}` does not do what it says: ",
+            "correct the entry, or remove it";
         /// In the last 20 s, this server could not reach the Kubernetes API, lacked a permission, or could not save the data that it
         /// read there.
         KubernetesFailing = "kubernetes-failing", Warning, [Shared], Counted, "",

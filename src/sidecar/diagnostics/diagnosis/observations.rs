@@ -127,6 +127,8 @@ observed! {
         /// What a restart would cut, if another program has replaced the one that runs.
         restart_due: Option<String>,
         rejected_entries: Vec<Error>,
+        /// Shared entries that are in use, but could not be written today.
+        faulty_entries: Vec<Error>,
         /// The number of its shared entries, and the revision of the newest.
         entries: (usize, u64),
         kubernetes_errors: Vec<String>,

@@ -7,16 +7,22 @@ use serde_json::{Value, json};
 
 use super::{
     intentions_test::{self, TestArgs},
+    rule_switch::{self, Existing, Naming, Step, StoredRule},
     shared::{self, ForceArgs, PutArgs, RmArgs, WriteArgs, notes, origin},
 };
 use crate::change::json::sorted;
-use outrigger_api::shared::{IntentionItem, IntentionList};
+use outrigger_api::{
+    shared::{IntentionItem, IntentionList},
+    store::KeyValue,
+};
 use outrigger_changes::rule_name;
-use outrigger_config::RecordKind;
+use outrigger_config::{Record, RecordKind};
 use outrigger_console::{
-    admin::{AdminArgs, QueryArgs},
+    admin::{AdminArgs, QueryArgs, percent_encode},
     columns::{cell, format_columns, optional_cell, section},
+    exit,
     failure::Failure,
+    output::note,
 };
 
 /// List and change the rules about who may call a service
@@ -24,9 +30,12 @@ use outrigger_console::{
 #[command(
     after_help = "Rules in the store are added to the rules in the files. A rule that denies overrides all rules\n\
                   that allow.\n\n\
+                  `allow` and `deny` keep a rule that has limits, such as `permissions`: `deny` writes a second rule,\n\
+                  and the next `allow` only removes that one. To replace such a rule, give its revision with --cas.\n\n\
                   Exit codes: 0 success, 1 failed, 2 usage error, 3 invalid rule, 4 cannot reach the sidecar, 5 no\n\
-                  such rule, or no store, 6 access denied, 7 a sidecar rejected the change, or --cas does not match, 8\n\
-                  a running sidecar does not enforce the change, or timeout: the write may have happened.\n\n\
+                  such rule, or no store, 6 access denied, 7 a sidecar rejected the change, a rule would lose its\n\
+                  limits, or --cas does not match, 8 a running sidecar does not enforce the change, or timeout: the\n\
+                  write may have happened.\n\n\
                   Examples:\n  \
                   outrigger intentions ls\n  \
                   outrigger intentions allow web --to shop\n  \
@@ -66,7 +75,7 @@ pub(crate) struct RuleArgs {
     /// Not for this caller; can be repeated
     #[arg(long, value_name = "SOURCE")]
     except: Vec<String>,
-    /// Name of the rule. Default: SOURCE/SERVICE or SOURCE/PORT/SERVICE, so a later `allow` or `deny` for the same pair replaces the earlier rule
+    /// Name of the rule. Default: SOURCE/SERVICE or SOURCE/PORT/SERVICE, so a later `allow` or `deny` for the same pair replaces the earlier rule, unless that has limits
     #[arg(long)]
     name: Option<String>,
     /// Caller: a service, `batch-*`, `*`, `*.NAMESPACE`, `anonymous` or a SPIFFE ID
@@ -115,13 +124,76 @@ fn write(args: &RuleArgs, action: &str) -> Result<(), Failure> {
     };
     let ports = &args.ports.iter().copied().collect::<BTreeSet<u16>>();
     // A rule for one port must not replace that for the whole service. The last part says for whom the name is reserved.
-    let with_ports =
-        || default_name(&ports.iter().fold(args.source.clone(), |name, port| format!("{name}/{port}")), &to);
-    let name = args.name.clone().unwrap_or_else(with_ports);
+    let caller = ports.iter().fold(args.source.clone(), |name, port| format!("{name}/{port}"));
+    let name = args.name.clone().unwrap_or_else(|| default_name(&caller, &to));
+    let name_beside = default_name(&format!("{caller}/deny"), &to);
+
     let except = (!args.except.is_empty()).then(|| json!({ "sources": args.except }));
     let rule = sorted(&Rule { source: &args.source, action, destination: &to, ports, except });
-    let path = args.writing.path(API_PATH, &name, Some(args.insisting));
-    args.writing.write(&args.admin, ("PUT", &path), format!("{rule}\n"))
+
+    let step = match args.writing.cas() {
+        // Whoever names the revision knows what is replaced.
+        Some(revision) => Step::Write(revision),
+        None => {
+            let naming = if args.name.is_some() { Naming::Given } else { Naming::Default };
+            let existing = find_existing(args, (&name, &name_beside), &rule);
+            rule_switch::decide(&rule, naming, &existing)
+        }
+    };
+
+    let send = |method, name: &str, revision, body: String| {
+        let writing = args.writing.with_cas(revision);
+        writing.write(&args.admin, (method, &writing.path(API_PATH, name, Some(args.insisting))), body)
+    };
+    let remove = |name: &str, revision| {
+        note(format!(
+            "note: this only removes the denial `{name}`; the other rules for `{}` keep their limits",
+            args.source
+        ));
+        send("DELETE", name, revision, String::new())
+    };
+    match step {
+        Step::Write(revision) => send("PUT", &name, revision, format!("{rule}\n")),
+        Step::WriteBeside(revision) => send("PUT", &name_beside, revision, format!("{rule}\n")),
+        Step::Remove(revision) => remove(&name, revision),
+        Step::RemoveBeside(revision) => remove(&name_beside, revision),
+        Step::Refuse { revision, limit } => {
+            let hint = format!(
+                "to replace it all the same, add `--cas {revision}`; to add a second rule, choose another --name"
+            );
+            let error = format!("nothing was changed: the rule `{name}` would lose its `{limit}`");
+            Err(Failure::new(exit::CONFLICT, error).with_hint(&*hint))
+        }
+    }
+}
+
+/// Reads the rules that `wanted` could replace. One that cannot be read counts as missing: the write then holds only if it is, and
+/// reports what is wrong with the sidecar or the store.
+fn find_existing(args: &RuleArgs, (name, name_beside): (&str, &str), wanted: &Value) -> Existing {
+    let read = |name: &str| {
+        let key = format!("{}{name}", RecordKind::Intention.prefix());
+        let found: KeyValue = args.admin.get(&format!("/v1/kv?key={}", percent_encode(&key))).ok()?;
+        let record = Record::from_key(&key, found.content.value.unwrap_or_default().into())?;
+        Some(StoredRule { revision: found.revision?, keys: record.to_json() })
+    };
+
+    let mut existing = Existing { named: read(name), ..Existing::default() };
+    if args.name.is_some() {
+        return existing;
+    }
+    existing.beside = read(name_beside).map(|rule| rule.revision);
+
+    if wanted["action"] == "allow" && existing.is_denied() {
+        let is_limited_allowance = |rule: &IntentionItem| {
+            rule.action.as_deref() == Some("allow")
+                && rule.source.as_ref() == Some(&args.source)
+                && wanted["destination"] == *rule.destination
+                && ["permissions", "role", "claims"].iter().any(|key| rule.settings.contains_key(*key))
+        };
+        let listed: IntentionList = args.admin.get(API_PATH).unwrap_or_default();
+        existing.has_limited_allowance = listed.items.iter().any(is_limited_allowance);
+    }
+    existing
 }
 
 /// Returns the default name of a rule, such as `web/shop`.

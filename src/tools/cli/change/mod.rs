@@ -15,6 +15,7 @@ mod question;
 pub(crate) mod ratelimits;
 pub(crate) mod rollout;
 pub(crate) mod routes;
+mod rule_switch;
 pub(crate) mod shared;
 mod sidecars;
 pub(crate) mod state;

@@ -92,6 +92,16 @@ pub(super) struct WriteArgs {
 }
 
 impl WriteArgs {
+    /// The revision that the user expects the entry to have.
+    pub(super) fn cas(&self) -> Option<u64> {
+        self.cas
+    }
+
+    /// Returns these options for a write that holds only if the entry has `revision`.
+    pub(super) fn with_cas(&self, revision: u64) -> Self {
+        Self { cas: Some(revision), ..self.clone() }
+    }
+
     /// Returns the path and query for writing an entry; `base_path` is the path of its list.
     pub(super) fn path(&self, base_path: &str, name: &str, force_args: Option<ForceArgs>) -> String {
         let revision = self.cas.map(|revision| format!("if_revision={revision}"));
@@ -142,7 +152,7 @@ impl WriteArgs {
         ));
         let enforced = ensure_enforced(applied_by.as_ref(), &access);
         if self.output == Output::Json {
-            print_text(&format!("{:#}\n", sorted(&Confirmed { response: &written, applied_by })));
+            self.output.print(&sorted(&Confirmed { response: &written, applied_by }), |_| String::new());
         }
         enforced
     }
@@ -173,8 +183,8 @@ fn explain(error: AdminError) -> Failure {
     let summary = outrigger_changes::refusal_summary(["no"].into_iter());
     match matches!(&error, AdminError::Rejected(409, detail) if detail.starts_with(&summary)) {
         true => Failure::from(error)
-            .with_hint("--force makes the change anyway; these sidecars then ignore the entry, or if it is a rule that denies, deny \
-                 everything to its source"),
+            .with_hint("--force makes the change anyway; a sidecar that cannot read the entry then ignores it, or if it is a rule that \
+                 denies, denies everything to its source"),
         false => error.into(),
     }
 }

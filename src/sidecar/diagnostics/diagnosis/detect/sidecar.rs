@@ -45,6 +45,7 @@ fn process(found: &mut Findings<'_>) {
     found.add_errors(ConfigurationRefused, &process.refused_configuration);
     found.add_errors(FilesUnsaved, &process.unsaved_files);
     found.add_errors(SharedLeftOut, &process.rejected_entries);
+    found.add_errors(SharedFaulty, &process.faulty_entries);
     found.add_errors(SpanExportFailing, &process.span_export);
     found.add_names(RestartAwaited, &process.pending_restart);
     found.add_quote(RestartDue, process.restart_due.as_deref());

@@ -217,6 +217,11 @@ a rejected entry:
   is: warning shared-left-out
   says: ["routes/a"]
 
+a stored rule that denies nothing:
+  seen: { process: { faulty_entries: [{ subject: intentions/a, text: this rule never matches }] } }
+  is: warning shared-faulty
+  says: ["intentions/a"]
+
 no API server:
   seen: { process: { kubernetes_errors: [no answer] } }
   is: warning kubernetes-failing

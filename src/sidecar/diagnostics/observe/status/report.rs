@@ -55,6 +55,7 @@ pub(super) fn public(sidecar: &Sidecar) -> Observations {
     });
     seen.calls.truncate(MAX_ITEMS);
     seen.process.rejected_entries.truncate(MAX_ITEMS);
+    seen.process.faulty_entries.truncate(MAX_ITEMS);
     seen
 }
 

@@ -124,6 +124,8 @@ impl<'a> Collector<'a> {
             RecordState::Quarantined { reason, .. } => Some(error(&entry.record.key(), reason, None)),
             RecordState::Applied | RecordState::Elsewhere => None,
         });
+        let faulty =
+            records.iter().filter_map(|entry| Some(error(&entry.record.key(), entry.fault.as_ref()?, None)));
         let refused =
             running.last_reload.as_ref().and_then(|last| Some((last.at, first_lines(last.error.as_ref()?))));
         let span_export = self.parts.span_export.borrow();
@@ -166,6 +168,7 @@ impl<'a> Collector<'a> {
                 ))
             }),
             rejected_entries: rejected.collect(),
+            faulty_entries: faulty.collect(),
             entries: (records.len(), records.iter().map(|entry| entry.revision.0).max().unwrap_or(0)),
             kubernetes_errors: running.kubernetes_problems.clone(),
             pods_outside: running.pods_outside.clone(),
