@@ -3,31 +3,15 @@
 //! A restriction is in force only where it has no way around it. So whatever reports a rule, a rate limit or a list of hosts as
 //! enforced asks here first. A port that the file lists in `mtls.open_ports` is open on purpose, and does not count.
 
-use std::{collections::BTreeSet, net::SocketAddr};
+use std::net::SocketAddr;
 
-use super::state::Running;
+use super::state::{InboundCapture, Running};
 use outrigger_config::{ALL_SERVICES, exposure_remedy};
 use outrigger_net::{self as net, capture::report::Fault};
 use outrigger_types::SERVER_SERVICE;
 
 /// Injection sets it for the sidecar of a pod without capture. Its configuration is the same as with capture.
 const WITHOUT_CAPTURE_VARIABLE: &str = "OUTRIGGER_WITHOUT_CAPTURE";
-
-/// What the sidecar has last found out about the firewall rules in front of its application.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum InboundCapture {
-    /// Nothing contradicts the configuration.
-    #[default]
-    AsConfigured,
-    /// Another sidecar of this machine captures all of its ports.
-    ByNeighbour,
-    /// The rules are gone.
-    Gone,
-    /// There are no rules for IPv6, because the tools have failed.
-    WithoutIpv6,
-    /// Test connections have reached these ports past the rules.
-    Leaking(BTreeSet<u16>),
-}
 
 impl Running {
     /// Says how callers get around the sidecar, and what to do about it. Asks the kernel where the application listens, because

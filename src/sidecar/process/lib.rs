@@ -3,7 +3,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test owns its tasks and its time"))]
 
-pub mod bypass;
+mod bypass;
 pub mod calls;
 pub mod changes;
 pub mod cut_off;

@@ -1,6 +1,7 @@
 //! The process: its tasks, and its state: readiness, the running configuration, the result of the last reload.
 
 use std::{
+    collections::BTreeSet,
     fmt::Display,
     net::SocketAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -10,7 +11,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
-use super::{bypass::InboundCapture, changes::Change, records::SharedView, tenants::Tenants};
+use super::{changes::Change, records::SharedView, tenants::Tenants};
 use outrigger_api::sidecar::ScrapeTarget;
 use outrigger_config::Config;
 use outrigger_identity::operators::Operators;
@@ -186,6 +187,22 @@ pub struct CaptureState {
     pub holds_hosts_back: bool,
     /// A rule of that firewall which the calls of the list miss, or would miss.
     pub missed_rule: Option<outrigger_net::capture::MissedRule>,
+}
+
+/// What the sidecar has last found out about the firewall rules in front of its application.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum InboundCapture {
+    /// Nothing contradicts the configuration.
+    #[default]
+    AsConfigured,
+    /// Another sidecar of this machine captures all of its ports.
+    ByNeighbour,
+    /// The rules are gone.
+    Gone,
+    /// There are no rules for IPv6, because the tools have failed.
+    WithoutIpv6,
+    /// Test connections have reached these ports past the rules.
+    Leaking(BTreeSet<u16>),
 }
 
 /// A lasting machine that takes no part in the mesh, although it has not been removed.

@@ -250,7 +250,7 @@ def check_restrictions(site: Site, code: int) -> None:
 
     # The second `apply` has nothing to write.
     for command in ("outrigger intentions deny batch --to shop", "outrigger intentions rm web/shop --force", narrowed, narrowed,
-                    "echo '{ rate: 100/s, destination: shop }' | outrigger ratelimits put all -"):
+                    "echo '{ rate: 100/s, destination: shop }' | outrigger ratelimits put all --file -"):
         done = web.attempt(command)
         site.check(done.returncode == code and (APP in done.stdout) == (code != 0), f"{command} exits with {code}", done.stdout)
 

@@ -54,10 +54,7 @@ use outrigger_membership::{self as membership};
 use outrigger_net::{
     self as net, Link, LinkMonitor, SockDiag, SourceProblem, SynGate, capture::report::OutboundFate,
 };
-use outrigger_process::{
-    bypass::InboundCapture,
-    state::{Process, ProcessState, Running},
-};
+use outrigger_process::state::{InboundCapture, Process, ProcessState, Running};
 use outrigger_rt::{Phase, clock, run_blocking};
 use outrigger_snapshot::SnapshotCell;
 use outrigger_store::{Replicated as _, Store, backups::Backups};
