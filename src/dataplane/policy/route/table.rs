@@ -43,6 +43,8 @@ pub struct RouteTable {
     pub(super) routes: Arc<[Arc<RouteParams>]>,
     pub(super) order: Vec<precedence::RankedRoute>,
     exact: FxHashMap<Box<str>, HostRoutes>,
+    /// Whether its clients call services by name. Visitors do not, so they reach only the hosts that are written.
+    has_service_names: bool,
     /// Maps `pay` to `pay.mesh`, if only the long name has routes.
     long_names: FxHashMap<Box<str>, Box<str>>,
     suffix: FxHashMap<Box<str>, HostRoutes>,
@@ -103,6 +105,7 @@ impl RouteTable {
         let mut table = Self {
             criteria: MatchCriteria::of(own().map(|route| &route.matcher)),
             routes: Arc::clone(routes),
+            has_service_names: listener == OUTBOUND_LISTENER,
             has_cors: own().any(|route| route.traffic.cors.is_some()),
             reads_methods: own().any(|route| !route.matcher.methods.is_empty()),
             ..Self::default()
@@ -270,7 +273,10 @@ impl RouteTable {
         let lengths = self.suffix_lengths.iter().filter(|length| **length < host.len());
         let ends = lengths.filter_map(|length| host.get(host.len() - length..));
         let suffixes = ends.filter(|end| end.starts_with('.')).filter_map(|end| self.suffix.get(end));
-        let exact = self.exact.get(host).or_else(|| self.exact.get(short_name(host)?));
+        let mut exact = self.exact.get(host);
+        if exact.is_none() && self.has_service_names {
+            exact = short_name(host).and_then(|name| self.exact.get(name));
+        }
         exact.into_iter().chain(suffixes).chain([&self.any])
     }
 
