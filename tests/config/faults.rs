@@ -89,6 +89,7 @@ fn a_denial_that_the_sidecar_never_sees_is_an_error_in_a_file() {
     let proxy = "version: 1\nroutes: [{ direct_response: { status: 200 } }]\nintentions:\n  ";
     for keys in [
         "rules: [{ source: '*', action: deny }]",
+        "rules: [{ source: anonymous, action: allow, permissions: [{ methods: [GET] }] }]",
         "jwt: [{ issuer: a, audiences: [a], required: true, jwks_file: /a }]",
     ] {
         assert_eq!(codes(&format!("{proxy}{keys}")), ["OR246"], "{keys}");

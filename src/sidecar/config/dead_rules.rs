@@ -49,6 +49,14 @@ pub(super) fn check_file(root: &Node, config: &Config, report: &mut Report) {
                 report_unchecked(&format!("`intentions.{key}`"), entry.key_span, report);
             }
         }
+
+        // Who allows some callers or requests believes that the others are denied.
+        for (rule, node) in rules(root, config) {
+            let allows_all = rule.source == RuleSource::Anonymous && rule.scope.permissions().is_none();
+            if rule.action == Action::Allow && !allows_all {
+                report_unchecked("the list with this rule", node.span, report);
+            }
+        }
     }
 
     // While a mesh moves to strict mutual TLS, the rules for captured ports may be there already.
