@@ -7,11 +7,13 @@ use std::{
 
 use crate::change::apply::SharedFiles;
 use crate::check_shared::SharedFindings;
+use crate::check_upgrade;
 use outrigger_app::files;
 use outrigger_config::{
-    self as config, Code, FileSource, Findings, ProcessEnvironment, Severity, SharedFile, Style, Text,
+    self as config, Base, Code, FileSource, Findings, ProcessEnvironment, Severity, SharedFile, Style, Text,
 };
 use outrigger_console::{
+    admin::printable,
     exit,
     failure::{Failure, ensure},
     layout::Layout,
@@ -50,6 +52,9 @@ pub(super) struct CheckArgs {
     /// Do not open the files that the configuration refers to: certificates, keys, tokens, directories
     #[arg(long)]
     skip_files: bool,
+    /// Print the steps of the upgrade from release 0.6, even if no such sidecar runs with this file
+    #[arg(long, conflicts_with_all = ["print", "routes", "shared", "against"])]
+    upgrade: bool,
     /// Treat the file as shared entries, even if it is empty or looks like a sidecar's configuration
     #[arg(long, conflicts_with_all = ["print", "routes"])]
     shared: bool,
@@ -105,32 +110,41 @@ fn run(args: &CheckArgs, streams: &mut Streams<'_>) -> io::Result<u8> {
     if args.shared || args.against.is_some() || (may_be_shared && SharedFile::resembles(&text)) {
         return check_shared(args, Ok(SharedFiles::of(&text)), streams);
     }
-    let (bundle, findings) = match config::load(&text, &ProcessEnvironment) {
-        Ok((bundle, warnings)) => (Some(bundle), warnings),
+
+    let loaded = Base::load(&text, &ProcessEnvironment);
+    let (bundle, findings) = match &loaded {
+        Ok(base) => (Some(base.bundle()), base.findings()),
         Err(errors) => (None, errors),
     };
     let opens_files = !args.skip_files && !args.print && !args.routes;
-    let problems = bundle.as_ref().filter(|_| opens_files).map(files::problems).unwrap_or_default();
-    let warnings = bundle.as_ref().filter(|_| opens_files).map(files::warnings).unwrap_or_default();
+    let problems = bundle.filter(|_| opens_files).map(files::problems).unwrap_or_default();
+    let warnings = bundle.filter(|_| opens_files).map(files::warnings).unwrap_or_default();
     for (severity, all) in [("error", &problems), ("warning", &warnings)] {
         for problem in all {
             writeln!(streams.err, "{severity}: {}", problem.chars().map(sanitise_char).collect::<String>())?;
         }
     }
     // It is about this machine at this moment, so it does not make the file fail.
-    if let Some(warning) = bundle.as_ref().filter(|_| opens_files).and_then(outrigger_join::exposure_warning)
-    {
+    if let Some(warning) = bundle.filter(|_| opens_files).and_then(outrigger_join::exposure_warning) {
         writeln!(streams.err, "warning: {warning}")?;
     }
     // With `--print` and `--routes`, standard error may be a JSON document.
     for key in config::obsolete_keys(&text).into_iter().filter(|_| may_be_shared) {
         writeln!(streams.err, "note: `{key}` has no effect, and can be removed")?;
     }
+    if let Ok(base) = &loaded
+        && (args.upgrade || (opens_files && check_upgrade::is_last_release_running(base.bundle())))
+    {
+        for step in check_upgrade::steps(base) {
+            writeln!(streams.err, "upgrade: {}", printable(&step))?;
+        }
+    }
+
     let are_files_usable = problems.is_empty() && (warnings.is_empty() || !args.strict);
-    match &bundle {
+    match bundle {
         Some(bundle) if args.print || args.routes => {
             if !findings.is_empty() {
-                report(&findings, args.output, streams.err_style, streams.err)?;
+                report(findings, args.output, streams.err_style, streams.err)?;
             }
             if args.print {
                 let document = config::effective_json(bundle);
@@ -143,7 +157,7 @@ fn run(args: &CheckArgs, streams: &mut Streams<'_>) -> io::Result<u8> {
         }
         // The report would say that the configuration is valid.
         _ if findings.is_empty() && !are_files_usable && args.output == Output::Text => {}
-        _ => report(&findings, args.output, streams.out_style, streams.out)?,
+        _ => report(findings, args.output, streams.out_style, streams.out)?,
     }
     let failures = if args.strict { findings.items().len() } else { findings.count(Severity::Error) };
     Ok(match failures {
@@ -213,6 +227,7 @@ mod tests {
             routes: false,
             strict: false,
             skip_files: false,
+            upgrade: false,
             shared: false,
             against: None,
             explain: None,
@@ -229,6 +244,12 @@ mod tests {
         let (code, out, err) = outcome("minimal.yaml", |_| {});
         assert!(out.ends_with("minimal.yaml: ok\n"), "{out}");
         assert_eq!((code, err.as_str()), (0, ""));
+    }
+
+    #[test]
+    fn the_steps_of_an_upgrade_do_not_fail_a_file() {
+        let (code, _, err) = outcome("minimal.yaml", |args| (args.upgrade, args.strict) = (true, true));
+        assert!(code == 0 && err.starts_with("upgrade: other users"), "{err}");
     }
 
     #[test]

@@ -9,6 +9,7 @@ mod cert;
 mod change;
 mod check;
 mod check_shared;
+mod check_upgrade;
 mod demo;
 mod describe;
 mod drain;

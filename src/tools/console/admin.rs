@@ -249,6 +249,11 @@ impl QueryArgs {
 }
 
 impl AdminArgs {
+    /// Returns the arguments for the sidecar at `address`, with no token given.
+    pub fn at(address: AdminAddress, timeout: Duration) -> Self {
+        Self { admin: Some(address), token_file: None, send_token: false, timeout, is_token_default: false }
+    }
+
     /// Returns the same arguments for another sidecar.
     pub fn with_address(&self, addr: &AdminAddress) -> Self {
         Self { admin: Some(addr.clone()), ..self.clone() }

@@ -92,7 +92,9 @@ def no_request_fails(caller: Machine, when: str) -> Iterator[None]:
 def install_new_binary(machine: Machine) -> None:
     """As the package does: the new binary checks the file first."""
     new_binary = Path(outrigger_binary()).resolve()
-    machine.run(f"{new_binary} check /etc/outrigger/outrigger.yaml")
+    checked = machine.tries(f"{new_binary} check /etc/outrigger/outrigger.yaml")
+    check(checked.returncode == 0 and "outrigger kv put outrigger/grants/" in checked.stderr,
+          "`check` prints the steps while the last release runs", checked)
     link = machine.folder / "bin/outrigger"
     link.unlink()
     link.symlink_to(new_binary)
@@ -102,6 +104,8 @@ def restart(machine: Machine) -> None:
     end(machine.sidecar, seconds=LIMIT)
     machine.start()
     machine.until_ready()
+    checked = machine.tries("outrigger check /etc/outrigger/outrigger.yaml")
+    check("upgrade:" not in checked.stderr, "and none afterwards", checked)
 
 
 def upgrade(machines: Machines) -> None:

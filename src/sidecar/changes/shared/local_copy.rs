@@ -77,6 +77,12 @@ struct CopyRecord {
     revision: Revision,
 }
 
+/// Returns the entries that the sidecar with this configuration has saved; none if it has no readable copy. Blocks.
+pub fn saved_records(config: &Config) -> Vec<Record> {
+    let Some(saved) = path(config).and_then(|path| read(&path)) else { return Vec::new() };
+    saved.records.items.iter().map(|stored| stored.record.clone()).collect()
+}
+
 /// Path of the copy for this configuration; `None` without a store or a data directory.
 pub(super) fn path(bundle: &Config) -> Option<PathBuf> {
     let store = bundle.store.as_ref()?;

@@ -34,7 +34,7 @@ use tokio::sync::watch;
 
 pub use self::{
     asked_member::{AskedMember, CHECK_METHOD, answer as answer_check},
-    local_copy::Saved,
+    local_copy::{Saved, saved_records},
     neighbours::{instances, known_services},
     sidecar_status::{STATUS_METHOD, answer as answer_status, query_all as query_sidecars},
     view::{applied_entry, intentions, list_status, policies, rate_limits, routes_elsewhere},

@@ -32,6 +32,7 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 mod tree_edit;
+mod upgrade;
 
 use std::{
     borrow::Cow,
