@@ -27,16 +27,16 @@ END"""
 # Each keeps `nobody` from port 443 in a way that a redirected call would miss. The second command removes the rules.
 NOBODY = "-p tcp --dport 443 -m owner --uid-owner nobody"
 MISSED_RULES = {
-    "postrouting": ("nft 'add table inet late; add chain inet late out { type filter hook postrouting priority 0; }; "
-                    "add rule inet late out meta skuid nobody tcp dport 443 drop'", "nft delete table inet late"),
+    "postrouting": (("nft 'add table inet late; add chain inet late out { type filter hook postrouting priority 0; }; "
+                    "add rule inet late out meta skuid nobody tcp dport 443 drop'"), "nft delete table inet late"),
     "postrouting of iptables-legacy": (f"iptables-legacy -t mangle -A POSTROUTING -o lan {NOBODY} -j DROP",
                                        "iptables-legacy -t mangle -F POSTROUTING"),
     "the state DNAT": (f"iptables -A OUTPUT -m conntrack --ctstate DNAT -j ACCEPT; iptables -A OUTPUT {NOBODY} -j REJECT",
                        "iptables -F OUTPUT"),
     "a forced proxy": (f"iptables -t nat -A OUTPUT {NOBODY} -j REDIRECT --to-ports 9040",
                        f"iptables -t nat -D OUTPUT {NOBODY} -j REDIRECT --to-ports 9040"),
-    "a route for one user": ("ip link add name vpn up type bridge; ip route add default dev vpn table 51; "
-                             "ip rule add uidrange 65534-65534 table 51", "ip rule delete table 51; ip link delete vpn"),
+    "a route for one user": (("ip link add name vpn up type bridge; ip route add default dev vpn table 51; "
+                             "ip rule add uidrange 65534-65534 table 51"), "ip rule delete table 51; ip link delete vpn"),
 }
 # The marks of Cilium's proxy, the one that Podman masquerades, and the two of kube-proxy.
 MARKS = """ip link add cilium_host up type veth peer name cilium_net; ip link set cilium_net up
