@@ -95,7 +95,8 @@ async fn after_a_restore_a_member_hands_back_its_own_changes_and_one_command_tak
         [TAKE_OVER, ACCEPT].iter().all(|command| told.contains(&command.join(" "))).then_some(())
     })
     .await;
-    assert!(server.run(&["state", "sidecars"]).await.text.contains("shop-1 shop differs"));
+    let listed = server.run(&["state", "sidecars"]).await.text;
+    assert!(listed.contains("shop-1 shop differs"), "{listed}");
 
     assert!(insist(&server, &TAKE_OVER).await.contains("known to: shop-1"));
     assert!(rules(&server).await == newest && rules(&shop).await == newest);

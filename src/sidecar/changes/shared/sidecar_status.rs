@@ -119,9 +119,18 @@ async fn wait_for_status(state: &ProcessState, request: &StatusRequest) -> Sidec
         "its firewall does not redirect calls to other hosts yet; `outrigger status` there says why";
     let started = clock::now();
     let has_head = wait_for_head(state, request).await;
-    let waited_ms = u64::try_from(clock::now().since(started).as_millis()).unwrap_or(u64::MAX);
-    let rest = StatusRequest { wait_ms: request.wait_ms.saturating_sub(waited_ms), ..request.clone() };
-    let mut status = wait_for_revision(state, &rest).await;
+
+    // A sidecar that keeps entries never has those of the asker. With the newest record it is not behind either, although the asker
+    // may have a later revision from other keys.
+    let differs = has_head && request.entries.is_some() && kept(&state.running(), request).is_some();
+    let mut status = if differs {
+        let status = local_status(&state.running().shared, request.key.as_deref());
+        SidecarStatus { revision: status.revision.max(request.revision), ..status }
+    } else {
+        let waited_ms = u64::try_from(clock::now().since(started).as_millis()).unwrap_or(u64::MAX);
+        let rest = StatusRequest { wait_ms: request.wait_ms.saturating_sub(waited_ms), ..request.clone() };
+        wait_for_revision(state, &rest).await
+    };
     if !has_head {
         return SidecarStatus {
             revision: status.revision.min(Revision(request.revision.0.saturating_sub(1))),
