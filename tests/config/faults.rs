@@ -86,7 +86,7 @@ fn a_denial_that_the_sidecar_never_sees_is_an_error_in_a_file() {
     assert_eq!(codes(&ports), ["OR246"]);
     valid(&format!("{ports}\nlisteners: {{ transparent: true }}"));
 
-    let proxy = "version: 1\nroutes: [{ direct_response: { status: 200 } }]\nintentions:\n  ";
+    let proxy = with("listeners: { inbound: { enabled: false } }\nintentions:\n  ");
     for keys in [
         "rules: [{ source: '*', action: deny }]",
         "rules: [{ source: anonymous, action: allow, permissions: [{ methods: [GET] }] }]",

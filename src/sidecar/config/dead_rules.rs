@@ -18,6 +18,11 @@ use outrigger_types::kubernetes::is_of_cluster;
 
 /// Checks the rules of a file, with or without shared rules, that were read from `root`.
 pub(super) fn check(root: &Node, config: &Config, report: &mut Report) {
+    // A rule with an error lacks that part, and would seem to match more than it does.
+    if report.failed() {
+        return;
+    }
+
     for (rule, node) in rules(root, config) {
         check_exceptions(rule, node.span, report);
         if config.directory.local.protocol == Protocol::Tcp {

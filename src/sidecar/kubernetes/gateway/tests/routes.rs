@@ -255,7 +255,7 @@ fn a_namespace_cannot_use_all_entries_of_the_mesh() {
 
 #[test]
 fn a_namespace_has_a_share_of_regular_expressions_and_of_routes_that_are_read() {
-    let matches = vec![json!({ "path": { "type": "RegularExpression", "value": "/.{1,4096}" } }); 30];
+    let matches = vec![json!({ "path": { "type": "RegularExpression", "value": "/.{1,4096}" } }); 40];
     let large = route("HTTPRoute", "a", json!([{ "matches": matches }]));
     let (status, message) = condition(&translate([&large], &services()), &large, "Accepted");
     assert!(
