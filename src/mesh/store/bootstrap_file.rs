@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{StoreId, protocol};
 use outrigger_identity::bounded_file::{self, Readers};
-use outrigger_rt::files::replace_private;
+use outrigger_rt::{files::replace_private, unsaved};
 use outrigger_store_core::bootstrap::Promise;
 
 const FILE: &str = "founding";
@@ -34,6 +34,8 @@ pub(super) struct PersistedBootstrap {
 pub(super) struct BootstrapFile {
     file: Option<PathBuf>,
     pub(super) state: PersistedBootstrap,
+    /// A client promises nothing, so it need not wait for its disk.
+    is_client: bool,
 }
 
 impl BootstrapFile {
@@ -52,7 +54,7 @@ impl BootstrapFile {
 
     /// The same for a node without a log, which needs only to know its store. It takes over the file of another node.
     pub(super) fn open_for_client(directory: Option<&Path>, id: u64) -> io::Result<Self> {
-        let mut state_file = Self::read(directory, id)?;
+        let mut state_file = Self { is_client: true, ..Self::read(directory, id)? };
         if state_file.state.node != id {
             state_file.state =
                 PersistedBootstrap { node: id, promise: Promise::default(), store: state_file.store() };
@@ -63,7 +65,9 @@ impl BootstrapFile {
 
     fn read(directory: Option<&Path>, id: u64) -> io::Result<Self> {
         let fresh = PersistedBootstrap { node: id, ..PersistedBootstrap::default() };
-        let Some(directory) = directory else { return Ok(Self { file: None, state: fresh }) };
+        let Some(directory) = directory else {
+            return Ok(Self { file: None, state: fresh, is_client: false });
+        };
         let file = directory.join(FILE);
         let state = match bounded_file::read(&file, Readers::OwnerAndGroup) {
             Ok(content) => protocol::read_record(FORMAT, &content).ok_or_else(|| {
@@ -76,7 +80,7 @@ impl BootstrapFile {
             }
             Err(error) => return Err(io::Error::other(error)),
         };
-        Ok(Self { file: Some(file), state })
+        Ok(Self { file: Some(file), state, is_client: false })
     }
 
     /// Returns the store of node `id` according to the file in `directory`, if it can be read. Blocks. Changes nothing.
@@ -98,7 +102,16 @@ impl BootstrapFile {
 
     pub(super) fn write(&self) -> io::Result<()> {
         let Some(file) = &self.file else { return Ok(()) };
-        replace_private(file, &protocol::write_record(FORMAT, &self.state)?)
+        let content = protocol::write_record(FORMAT, &self.state)?;
+        if !self.is_client {
+            return replace_private(file, &content);
+        }
+
+        // With a full disk, a client would otherwise not follow a restored store, and miss its new rules.
+        if let Err(error) = unsaved::save(file, content) {
+            tracing::error!(file = %file.display(), %error, "cannot write the ID of the store; retrying");
+        }
+        Ok(())
     }
 
     /// Changes the state durably. Waits for the disk, because the bootstrap cannot continue without it.
