@@ -175,7 +175,7 @@ fn the_command_line_has_all_that_earlier_releases_had() {
         let help = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(output.status.success(), "the released command `{command}` must still exist");
         for option in options {
-            let is_named = |line: &str| line.split([' ', ',', '=']).any(|word| word == option);
+            let is_named = |line: &str| line.split([' ', ',', '=', '[']).any(|word| word == option);
             assert!(
                 help.lines().any(|line| is_named(line.trim_start())),
                 "the released option `{command} {option}` must still exist"
