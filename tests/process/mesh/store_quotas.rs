@@ -226,6 +226,6 @@ async fn a_backup_without_the_records_of_other_services_fails_unless_that_is_acc
     assert_eq!(shop.charge("first").await, 200);
 
     let (code, output) = save("after", &[]);
-    assert!(code == Some(1) && output.contains("would lack 2 idempotency entries"), "{output}");
+    assert!(code == Some(1) && output.contains("would lack 3 idempotency entries"), "{output}");
     assert_eq!(save("after", &["--allow-incomplete"]).0, Some(0));
 }
