@@ -141,7 +141,7 @@ fn has_secret_key(data: &str) -> bool {
 
     // With such a point, the agreement fails for every secret key.
     let Ok(any_key) = PrivateKey::from_private_key(&X25519, &[1; 32]) else { return false };
-    agreement::agree(&any_key, &UnparsedPublicKey::new(&X25519, point), (), |_| Ok(())).is_ok()
+    agreement::agree(&any_key, UnparsedPublicKey::new(&X25519, point), (), |_| Ok(())).is_ok()
 }
 
 /// BIP 173.

@@ -13,7 +13,7 @@ use outrigger_policy::{
     authz::{Action, Intentions, Permission, Port, RuleParams, RuleSource},
     route::PathPattern,
 };
-use outrigger_snapshot::Protocol;
+use outrigger_snapshot::{Protocol, listeners::EntryPointParams};
 use outrigger_types::kubernetes::is_of_cluster;
 
 /// Checks the rules of a file, with or without shared rules, that were read from `root`.
@@ -93,7 +93,7 @@ fn rules<'a>(root: &'a Node, config: &'a Config) -> impl Iterator<Item = (&'a Ru
 /// Whether the sidecar serves clients, but none through the listener that checks them. A member that only makes calls may have the
 /// same rules as all others, and nothing is open there.
 fn has_only_unchecked_listeners(config: &Config) -> bool {
-    let has_visitors = config.listeners.http.iter().any(|listener| listener.ignores_hints());
+    let has_visitors = config.listeners.http.iter().any(EntryPointParams::ignores_hints);
     config.listeners.inbound.is_none() && (config.mesh.is_none() || has_visitors)
 }
 

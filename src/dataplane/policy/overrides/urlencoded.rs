@@ -85,7 +85,7 @@ impl UrlEncoded {
                 self.has_underscore = matches!(byte, b'_' | b'.');
             }
             State::Name if byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_') => {
-                self.word.push(byte)
+                self.word.push(byte);
             }
             State::Name if self.is_override() => self.state = State::AfterName,
             State::Name => self.state = State::Other,

@@ -59,6 +59,7 @@ const FORWARDED_METHOD: HeaderName = HeaderName::from_static("x-forwarded-method
 const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
 
 /// What the service is asked about.
+#[derive(Clone, Copy)]
 pub(super) struct Question<'a> {
     pub(super) downstream: &'a Downstream,
     pub(super) client: ClientOrigin,
