@@ -5,6 +5,8 @@
 mod gossip;
 #[path = "overrides.rs"]
 mod overrides;
+#[path = "permissions.rs"]
+mod permissions;
 #[path = "queue.rs"]
 mod queue;
 #[path = "quorum.rs"]
@@ -54,6 +56,7 @@ use self::gossip::changed;
 pub(crate) use self::{
     gossip::{gossip_envelope, gossip_message, gossip_packet},
     overrides::overrides,
+    permissions::{store_grants, wildcards},
     queue::queue_link,
     quorum::{store_quorum, store_quorum_disk},
     rate_limits::demand_report,
@@ -67,7 +70,7 @@ pub(crate) use self::{
 pub(crate) type Property = (&'static str, fn(&[u8]));
 
 /// All properties.
-pub(crate) const ALL: [Property; 44] = [
+pub(crate) const ALL: [Property; 46] = [
     ("h1_head", h1_head),
     ("h1_chunked", h1_chunked),
     ("h1_guard", h1_guard),
@@ -85,6 +88,7 @@ pub(crate) const ALL: [Property; 44] = [
     ("first_line", first_line),
     ("path", path),
     ("overrides", overrides),
+    ("wildcards", wildcards),
     ("trace", trace),
     ("fields", fields),
     ("configuration", configuration),
@@ -110,6 +114,7 @@ pub(crate) const ALL: [Property; 44] = [
     ("store_image", store_image),
     ("store_record", store_record),
     ("store_stamps", store_stamps),
+    ("store_grants", store_grants),
     ("store_quorum", store_quorum),
     ("store_quorum_disk", store_quorum_disk),
 ];
