@@ -14,9 +14,9 @@ use super::{
 use outrigger_config::{MASK, Record, mask_all_headers, mask_rule_headers, mask_secret_headers};
 use outrigger_rt::run_blocking;
 
-/// Whether the documents at `path` have access rules, or the texts of shared entries.
+/// Whether the documents at `path` have access rules, routes, or the texts of shared entries.
 pub(super) fn applies_to(path: &str) -> bool {
-    ["/v1/config", INTENTIONS, "/v1/state", "/v1/state/diff"].contains(&path)
+    ["/v1/config", INTENTIONS, "/v1/routes", "/v1/state", "/v1/state/diff"].contains(&path)
 }
 
 /// Returns `response` without those values.
@@ -29,10 +29,34 @@ pub(super) async fn mask(response: AdminResponse) -> Result<AdminResponse, Probl
     run_blocking(|| {
         let mut document: Value = serde_json::from_slice(&body.to_bytes())
             .map_err(|_| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "the document cannot be masked"))?;
-        mask_rule_headers(&mut document);
-        document.get_mut("items").and_then(Value::as_array_mut).into_iter().flatten().for_each(mask_texts);
+        mask_document(&mut document);
         Ok(AdminResponse::from_parts(head, json(StatusCode::OK, &document).into_body()))
     })
+}
+
+fn mask_document(document: &mut Value) {
+    mask_rule_headers(document);
+
+    // The effective configuration does not say which of its routes are private entries, so all lose their values.
+    if let Some(routes) = document.get_mut("routes") {
+        mask_all_headers(routes);
+    }
+
+    for item in document.get_mut("items").and_then(Value::as_array_mut).into_iter().flatten() {
+        mask_texts(item);
+        mask_private_conditions(item);
+    }
+}
+
+/// `item` may be a row of the list of routes, whose conditions are one text with the values of headers in it.
+fn mask_private_conditions(item: &mut Value) {
+    let is_private = item.pointer("/only/services").is_some();
+    if is_private
+        && let Some(Value::String(conditions)) = item.get_mut("conditions")
+        && !conditions.is_empty()
+    {
+        MASK.clone_into(conditions);
+    }
 }
 
 /// `item` is a shared entry, or the difference between two of its versions.
@@ -69,6 +93,25 @@ fn mask_entry(key: &str, text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_routes_of_the_configuration_lose_the_values_of_all_headers() {
+        let route = |value: &str| serde_json::json!({ "name": "a", "headers": { "request": { "set": { "x-team": value } } } });
+        let mut document = serde_json::json!({ "routes": [route("hunter2")] });
+        mask_document(&mut document);
+        assert_eq!(document["routes"][0], route(MASK));
+    }
+
+    #[test]
+    fn only_a_private_route_loses_its_conditions_in_the_list() {
+        let mut document = serde_json::json!({ "items": [
+            { "conditions": "header x-team = hunter2", "only": { "services": ["shop"] } },
+            { "conditions": "header x-canary = 1" },
+        ] });
+        mask_document(&mut document);
+        assert_eq!(document["items"][0]["conditions"], MASK);
+        assert_eq!(document["items"][1]["conditions"], "header x-canary = 1");
+    }
 
     #[test]
     fn an_entry_loses_the_values_that_it_sets_or_matches_and_is_otherwise_shown_as_written() {
