@@ -157,6 +157,11 @@ fn write(args: &RuleArgs, action: &str) -> Result<(), Failure> {
         Step::WriteBeside(revision) => send("PUT", &name_beside, revision, format!("{rule}\n")),
         Step::Remove(revision) => remove(&name, revision),
         Step::RemoveBeside(revision) => remove(&name_beside, revision),
+        Step::WriteAndRemoveBeside(revision) => {
+            // The write comes first: it fails if the limited rule still exists, and could only not be read.
+            send("PUT", &name, 0, format!("{rule}\n"))?;
+            send("DELETE", &name_beside, revision, String::new())
+        }
         Step::Refuse { revision, limit } => {
             let hint = format!(
                 "to replace it all the same, add `--cas {revision}`; to add a second rule, choose another --name"
@@ -183,7 +188,7 @@ fn find_existing(args: &RuleArgs, (name, name_beside): (&str, &str), wanted: &Va
     }
     existing.beside = read(name_beside).map(|rule| rule.revision);
 
-    if wanted["action"] == "allow" && existing.is_denied() {
+    if wanted["action"] == "allow" && (existing.is_denied() || existing.beside.is_some()) {
         let is_limited_allowance = |rule: &IntentionItem| {
             rule.action.as_deref() == Some("allow")
                 && rule.source.as_ref() == Some(&args.source)

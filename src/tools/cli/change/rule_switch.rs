@@ -41,6 +41,8 @@ pub(super) enum Step {
     Write(u64),
     WriteBeside(u64),
     RemoveBeside(u64),
+    /// The rule that the denial stood beside is gone, so lifting the denial alone would allow nothing. The revision is the denial's.
+    WriteAndRemoveBeside(u64),
     /// The named rule denies, and another one says what the caller may do without it.
     Remove(u64),
     /// The named rule has this key, which the command would lose.
@@ -58,6 +60,9 @@ pub(super) fn decide(wanted: &Value, naming: Naming, existing: &Existing) -> Ste
 
     match (existing.beside, limit) {
         (Some(beside), _) if denies => Step::WriteBeside(beside),
+        (Some(beside), _) if existing.named.is_none() && !existing.has_limited_allowance => {
+            Step::WriteAndRemoveBeside(beside)
+        }
         (Some(beside), _) => Step::RemoveBeside(beside),
         (None, Some(_)) if denies && naming == Naming::Default => Step::WriteBeside(0),
         (None, Some(limit)) => Step::Refuse { revision, limit },
@@ -166,6 +171,16 @@ mod tests {
         };
         assert_eq!(allow(&["b", "a"]), Step::Write(7));
         assert_eq!(allow(&["b"]), Step::Refuse { revision: 7, limit: "except".to_owned() });
+    }
+
+    #[test]
+    fn allow_writes_its_rule_if_the_limited_one_was_removed_during_a_denial() {
+        let existing = Existing { beside: Some(9), ..Existing::default() };
+        assert_eq!(step("allow", &existing), Step::WriteAndRemoveBeside(9));
+        assert_eq!(
+            step("allow", &Existing { has_limited_allowance: true, ..existing }),
+            Step::RemoveBeside(9)
+        );
     }
 
     #[test]
