@@ -16,7 +16,7 @@ pub(crate) fn wildcards(input: &[u8]) {
             None => assert!(!path.contains('*'), "{path}"),
             Some(WildcardMeaning::Prefix(prefix)) => assert!(path.starts_with(&prefix), "{path}: {prefix}"),
             Some(WildcardMeaning::Regex(regex)) => {
-                assert!(Pattern::compile(&regex).is_ok(), "{path}: {regex}")
+                assert!(Pattern::compile(&regex).is_ok(), "{path}: {regex}");
             }
         }
     }
