@@ -30,7 +30,7 @@ async fn restore_on_empty_disk(server: &mut Machine, backup: &str) {
     server.stop("KILL").await;
     fs::remove_dir_all(server.path("")).unwrap();
     let printed = server.succeed_restoring(backup, &[]).await;
-    assert!(printed.contains("are those of the backup"), "{printed}");
+    assert!(printed.contains("entries of the backup"), "{printed}");
     server.launch().await;
 }
 
@@ -75,12 +75,13 @@ async fn a_restored_server_takes_the_place_of_a_silent_one_for_good_but_not_of_o
 
     old.signal("STOP");
     let restored = restored_beside(&old, &backup).await;
-    deny(&restored, "second", &member, &["saved", "second"]).await;
+    // The member keeps the rule that is newer than the backup.
+    deny(&restored, "second", &member, &["saved", "first", "second"]).await;
     insist(&restored, &["intentions", "deny", "second", "--to", "api"]).await;
     old.signal("CONT");
     eventually("the old server steps back", async || old.condition("member-is-copy").await).await;
     assert_ne!(old.run(&["intentions", "deny", "third", "--to", "api"]).await.code, 0);
-    deny(&restored, "fourth", &member, &["saved", "second", "fourth"]).await;
+    deny(&restored, "fourth", &member, &["saved", "first", "second", "fourth"]).await;
     assert_eq!(restored.condition("member-is-copy").await, None);
 }
 
