@@ -114,6 +114,9 @@ pub struct CallerAccess {
     /// The rules whose `except` names this caller.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub excepted_by: Vec<String>,
+    /// Whether a rule for exactly this caller allows it only some requests, even if another rule denies them now.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_limited_rule: bool,
 }
 
 /// What a caller may do at one port.

@@ -48,6 +48,37 @@ async fn deny_and_allow_keep_the_limits_of_a_rule() {
 }
 
 #[tokio::test]
+async fn deny_and_allow_keep_the_limits_in_the_file_of_another_sidecar() {
+    let server = Machine::init("server", &[]).await;
+    let shop = server.admit(&["shop"], "shop-1", &["--app", "127.0.0.1:9"]).await;
+    let rules = "rules: [{ source: web, action: allow, permissions: [{ path_prefix: /products }] }]";
+    shop.edit(|text| text.replace("rules: []", rules));
+    eventually("the rule of the file holds", async || {
+        let test = [
+            "intentions",
+            "test",
+            "--from",
+            "web",
+            "--to",
+            "shop",
+            "--path",
+            "/products",
+            "--expect",
+            "allowed",
+        ];
+        (server.run(&test).await.code == 0).then_some(())
+    })
+    .await;
+
+    for source in ["web", "*"] {
+        server.succeed(&["intentions", "deny", source, "--to", "shop"]).await;
+        assert!(!is_allowed(&server, "/products").await);
+        server.succeed(&["intentions", "allow", source, "--to", "shop"]).await;
+        assert!(is_allowed(&server, "/products").await && !is_allowed(&server, "/admin").await, "{source}");
+    }
+}
+
+#[tokio::test]
 async fn a_wildcard_denies_and_a_denial_that_cannot_match_is_refused_or_reported() {
     let (server, shop) = mesh_with_rule("action: allow").await;
     let file = rule_file(&server, "admin", "action: deny, permissions: [{ path: /admin/* }]");
@@ -62,6 +93,14 @@ async fn a_wildcard_denies_and_a_denial_that_cannot_match_is_refused_or_reported
     assert_eq!(server.run(&["intentions", "put", "-f", &file, "--force"]).await.code, 8);
     let problem = eventually("a problem", async || shop.condition("shared-faulty").await).await;
     assert!(problem.contains("intentions/eve") && is_allowed(&server, "/products").await, "{problem}");
+}
+
+#[tokio::test]
+async fn a_stored_denial_at_a_port_that_stays_open_is_a_problem() {
+    let (server, shop) = mesh_with_rule("action: allow").await;
+    let denied = server.run(&["intentions", "deny", "web", "--to", "shop", "--port", "9100"]).await;
+    assert_eq!(denied.code, 8, "{denied:?}");
+    eventually("status names the rule", async || shop.condition("shared-faulty").await).await;
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ use crate::{
 use outrigger_api::explain::{CallerAccess, InstanceRateLimit, MeshAccess, PortAccess, ServiceAccess};
 use outrigger_changes::shared;
 use outrigger_journal::ANONYMOUS;
-use outrigger_policy::authz::{Action, EnforcementMode, Intentions, Port, RuleSource};
+use outrigger_policy::authz::{Action, EnforcementMode, Intentions, Port, RuleParams, RuleSource};
 use outrigger_rt::run_blocking;
 use outrigger_snapshot::listeners::MtlsMode;
 use outrigger_types::{Credential, NamespacePattern, SpiffeId};
@@ -120,6 +120,7 @@ fn callers(local: &Local) -> Vec<CallerAccess> {
         // The services of members are no secrets.
         let is_secret = rules.iter().any(|rule| local.is_rule_substituted(*rule, "source"))
             && !services.clone().chain(["*", ANONYMOUS]).any(|service| service == from);
+        let has_limited_rule = rules.iter().any(|rule| allows_only_some_requests(&local.rules()[*rule]));
         for (_, wider) in patterns.iter().filter(|(pattern, _)| pattern.covers(&from)) {
             // Only `*` in a rule that denies also means callers from outside.
             rules.extend(wider.iter().filter(|rule| {
@@ -131,6 +132,7 @@ fn callers(local: &Local) -> Vec<CallerAccess> {
         rules.dedup();
         CallerAccess {
             from: if is_secret { MASK.to_owned() } else { from },
+            has_limited_rule,
             ..caller_access(local, id.as_ref(), rules)
         }
     };
@@ -155,7 +157,14 @@ fn caller_access(local: &Local, caller: Option<&SpiffeId>, rules: Vec<usize>) ->
         rules: names(rules),
         ports,
         excepted_by: names(excepting),
+        has_limited_rule: false,
     }
+}
+
+fn allows_only_some_requests(rule: &RuleParams) -> bool {
+    let has_limits =
+        rule.scope.permissions().is_some() || !rule.claims.is_empty() || !rule.except.permissions.is_empty();
+    rule.action == Action::Allow && has_limits
 }
 
 fn access(local: &Local, caller: Option<&SpiffeId>, port: Port) -> &'static str {

@@ -12,6 +12,7 @@ use super::{
 };
 use crate::change::json::sorted;
 use outrigger_api::{
+    explain::MeshAccess,
     shared::{IntentionItem, IntentionList},
     store::KeyValue,
 };
@@ -147,7 +148,7 @@ fn write(args: &RuleArgs, action: &str) -> Result<(), Failure> {
     };
     let remove = |name: &str, revision| {
         note(format!(
-            "note: this only removes the denial `{name}`; the other rules for `{}` keep their limits",
+            "note: this only removes the denial `{name}`; the other rules decide again what `{}` may do",
             args.source
         ));
         send("DELETE", name, revision, String::new())
@@ -196,9 +197,23 @@ fn find_existing(args: &RuleArgs, (name, name_beside): (&str, &str), wanted: &Va
                 && ["permissions", "role", "claims"].iter().any(|key| rule.settings.contains_key(*key))
         };
         let listed: IntentionList = args.admin.get(API_PATH).unwrap_or_default();
-        existing.has_limited_allowance = listed.items.iter().any(is_limited_allowance);
+        existing.has_limited_allowance = listed.items.iter().any(is_limited_allowance)
+            || is_limited_at_instances(args, &wanted["destination"]);
     }
     existing
+}
+
+/// Asks the instances of `service` whether their rules let the source in only partly. They also know those in their own files.
+fn is_limited_at_instances(args: &RuleArgs, service: &Value) -> bool {
+    let access: MeshAccess = args.admin.get("/v1/mesh/access").unwrap_or_default();
+    let mut callers =
+        access.items.iter().filter(|item| *service == *item.service).flat_map(|item| &item.callers);
+    if args.source == "*" {
+        // Rules for single callers limit who may call at all. Each sidecar lists these two without any rule.
+        callers.any(|caller| caller.has_limited_rule || !["*", "anonymous"].contains(&caller.from.as_str()))
+    } else {
+        callers.any(|caller| caller.from == args.source && caller.has_limited_rule)
+    }
 }
 
 /// Returns the default name of a rule, such as `web/shop`.

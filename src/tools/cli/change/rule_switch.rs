@@ -14,7 +14,7 @@ pub(super) struct Existing {
     pub(super) named: Option<StoredRule>,
     /// The revision of the rule that an earlier `deny` has written beside that one.
     pub(super) beside: Option<u64>,
-    /// Whether a rule with another name allows the caller only some requests.
+    /// Whether a rule with another name allows the caller only some requests, or only some of the callers that `*` stands for.
     pub(super) has_limited_allowance: bool,
 }
 

@@ -29,7 +29,10 @@ use outrigger_identity::{ChainRole, IdentitySource, Validity, ca::Stamp, jwt::Ve
 use outrigger_journal::ConnectionRow;
 use outrigger_membership::MembershipView;
 use outrigger_net::capture::report::Report;
-use outrigger_process::{records::RecordState, state::Running};
+use outrigger_process::{
+    records::{RecordState, SharedRecord},
+    state::Running,
+};
 use outrigger_rt::{Phase, clock};
 use outrigger_snapshot::MeshSnapshot;
 use outrigger_store::StoreMode;
@@ -124,8 +127,13 @@ impl<'a> Collector<'a> {
             RecordState::Quarantined { reason, .. } => Some(error(&entry.record.key(), reason, None)),
             RecordState::Applied | RecordState::Elsewhere => None,
         });
-        let faulty =
-            records.iter().filter_map(|entry| Some(error(&entry.record.key(), entry.fault.as_ref()?, None)));
+        let faulty = records.iter().filter_map(|entry| {
+            let fault = entry
+                .fault
+                .as_deref()
+                .or_else(|| denies_only_open_ports(running, entry).then_some(OPEN_PORTS))?;
+            Some(error(&entry.record.key(), fault, None))
+        });
         let refused =
             running.last_reload.as_ref().and_then(|last| Some((last.at, first_lines(last.error.as_ref()?))));
         let span_export = self.parts.span_export.borrow();
@@ -285,3 +293,14 @@ fn first_lines(error: &str) -> String {
 
 /// Most rows about connections, and most denied callers.
 const MAX_ITEMS: usize = 50;
+
+/// Whether `entry` is a rule for this service alone, and denies only at ports that rules do not protect here.
+fn denies_only_open_ports(running: &Running, entry: &SharedRecord) -> bool {
+    let record = &entry.record;
+    record.denies()
+        && record.sole_destination().is_some()
+        && running.bundle.denies_in_vain(&record.name) == Some(true)
+}
+
+const OPEN_PORTS: &str =
+    "it denies nothing, because its ports stay open; name the port of the application, or turn on capture";
