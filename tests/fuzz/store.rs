@@ -286,8 +286,14 @@ pub(crate) fn store_stamps(input: &[u8]) {
         stay: Lifetime::Forever,
     });
     let Ok(Some(proposal)) = leader::take_proposal(&mut transaction) else { return };
-    let recorded =
-        leader::with_record(&Kv::default(), &Journal::default(), &transaction, Some(&proposal), now);
+    let recorded = leader::with_record(
+        &Kv::default(),
+        &Journal::default(),
+        &transaction,
+        Some(&proposal),
+        now,
+        &|_, _, _| None,
+    );
     let Some(Operation::Put { key, value, .. }) = recorded.ok().and_then(|mut recorded| recorded.then.pop())
     else {
         return;

@@ -111,6 +111,8 @@ pub(super) struct ServerHints {
     /// Set when this server has given up its log, because the others had lost some of its writes.
     has_lost_writes: AtomicBool,
     last_stamp: stamping::LastStamp,
+    /// Set on a server that has the key of the certificate authority.
+    rule_key: OnceLock<crate::rule_key::RuleKey>,
 }
 
 impl fmt::Debug for EmbeddedStore {

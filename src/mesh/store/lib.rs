@@ -43,6 +43,7 @@ mod records;
 mod recover;
 mod replica_metrics;
 mod resealing;
+pub mod rule_key;
 mod seeds;
 mod server_services;
 mod service;

@@ -26,7 +26,13 @@ pub(super) fn serve(changes: &Arc<Changes>, process: &mut Process) {
     let embedded = changes.store.as_ref().and_then(Store::embedded);
     let mut topics = vec![authz_dry_run::METHOD];
     topics.extend(changes.store.iter().flat_map(|_| {
-        [shared::STATUS_METHOD, shared::VOTE_METHOD, shared::CHECK_METHOD, shared::KEPT_METHOD]
+        [
+            shared::STATUS_METHOD,
+            shared::VOTE_METHOD,
+            shared::CHECK_METHOD,
+            shared::KEPT_METHOD,
+            shared::RECALL_METHOD,
+        ]
     }));
     topics.extend(embedded.iter().flat_map(|_| OF_LEADER));
     for topic in topics {
@@ -56,6 +62,7 @@ impl Answers {
         match topic {
             shared::STATUS_METHOD => shared::answer_status(state, &question).await,
             shared::KEPT_METHOD => shared::answer_kept(state, self.changes.store.as_ref(), &question).await,
+            shared::RECALL_METHOD => shared::answer_recall(state, self.changes.store.as_ref(), &question),
             shared::VOTE_METHOD => self.voter.answer(question).await,
             shared::CHECK_METHOD => {
                 shared::answer_check(Arc::<Changes>::clone(&self.changes), &self.voter, question).await

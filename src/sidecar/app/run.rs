@@ -40,7 +40,7 @@ use outrigger_process::{
 use outrigger_proxy::{DataPlane, PlaneParams, RunClaims, TcpListeners, health, jwks};
 use outrigger_rt::{Drain, Phase, ReservedThread, Spawner, Tasks, clock, raise_descriptor_limit, random};
 use outrigger_snapshot::{SnapshotCell, listeners::ListenersParams};
-use outrigger_store::Store;
+use outrigger_store::{Store, rule_key::RuleKey};
 use outrigger_telemetry::{
     access_log::{AccessLog, AccessLogOwner},
     log::{self, LogHandle},
@@ -388,16 +388,27 @@ fn follow_store(
             record.until_asked().await;
         }
     };
+
+    let bundle = process.state.running().bundle;
+    if let (Some(embedded), Some(authority)) = (store.embedded(), bundle.hosted_authority()) {
+        match outrigger_rt::run_blocking(|| RuleKey::read(&authority.key_file)) {
+            Ok(key) => embedded.set_rule_key(key),
+            // The authority reports that itself.
+            Err(error) => tracing::debug!(%error, "no key for the MACs of access rules"),
+        }
+    }
+
+    let calls = MemberCalls::new(&bundle, mesh.clone(), Some(store.clone()));
     if let (Some(embedded), Some(mesh)) = (store.embedded(), mesh) {
         let (state, registry) = (Arc::clone(&process.state), Arc::clone(&process.registry));
-        let calls = MemberCalls::new(&state.running().bundle, Some(mesh.clone()), Some(store.clone()));
+        let calls = calls.clone();
         embedded.set_exclusion(move || mesh.view().exclusion());
         let leader =
             Leader { store: store.clone(), calls, registry, state, observations: Arc::clone(observations) };
         process.spawn_until(Phase::Stopped, "canaries", canary::CanaryDriver::new(leader.clone()).run());
         process.spawn_until(Phase::Stopped, "rollouts", rollout::RolloutDriver::new(leader).run());
     }
-    shared::start(store, reload.clone(), shared, trust, process);
+    shared::start(store, reload.clone(), shared, trust, calls, process);
 }
 
 /// Records the initial configuration in the metrics.

@@ -4,7 +4,7 @@ use std::{fs, process::Command};
 
 use serde_json::Value;
 
-use crate::support::{eventually, machine::Machine, sidecar::Directory};
+use crate::support::{App, client::get, eventually, machine::Machine, sidecar::Directory};
 
 const TAKE_OVER: [&str; 3] = ["state", "revert", "before-restore"];
 const ACCEPT: [&str; 3] = ["state", "revert", "restored"];
@@ -135,6 +135,30 @@ async fn a_server_that_returns_to_a_snapshot_and_uses_its_revisions_again_lifts_
     eventually("the loss is named", async || shop.condition("store-writes-lost").await).await;
     insist(&server, &TAKE_OVER).await;
     until_condition_ends(&shop, "store-writes-lost").await;
+}
+
+#[tokio::test]
+async fn a_server_that_went_back_with_the_store_learns_a_denial_from_the_denied_caller() {
+    let app = App::with_body("shop").await;
+    let mut server = Machine::init("shop-1", &["--service", "shop", "--app", &app.endpoint()]).await;
+    let web = server.admit(&["web"], "web-1", &[]).await;
+    insist(&server, &["intentions", "allow", "web", "--to", "shop"]).await;
+    let safe = Directory::new();
+    let backup = back_up(&server, &safe).await;
+    insist(&server, &["intentions", "deny", "web", "--to", "shop"]).await;
+    until_rules(&web, &["deny web"]).await;
+
+    restore(&mut server, &backup).await;
+    until_rules(&server, &["deny web"]).await;
+    eventually("the server names the loss", async || server.condition("shared-kept").await).await;
+    let status = async || get(web.address(15001), "shop", "/").await.status;
+    eventually("shop denies web", async || (status().await == 403).then_some(())).await;
+    assert!(app.requests().is_empty());
+
+    // The store still has the backup, so the operator can accept that.
+    insist(&server, &ACCEPT).await;
+    eventually("shop serves web", async || (status().await == 200).then_some(())).await;
+    until_condition_ends(&server, "shared-kept").await;
 }
 
 #[tokio::test]

@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use crate::{
     Command, CommandResult, EmbeddedStore, Outcome, Request, owners::WriteClient, protocol::StoreReply,
-    raft::Node, records::OPERATOR_TOKEN_HINT,
+    raft::Node, records::OPERATOR_TOKEN_HINT, rule_key::RuleKey,
 };
 use outrigger_store_core::{
     quota::Priority,
-    stamps::{Cause, Journal, Record, Stamp, leader},
+    stamps::{Cause, Journal, Mac, Record, Stamp, leader},
 };
 
 /// The last stamp that this node has given. The journal lacks those of writes that are not applied yet.
@@ -77,7 +77,9 @@ impl EmbeddedStore {
             }
             let journal = Journal::of(kv);
             let stamp = self.inner.hints.last_stamp.next(journal.head(), now_ms);
-            leader::with_record(kv, &journal, transaction, proposal.as_ref(), stamp)
+            leader::with_record(kv, &journal, transaction, proposal.as_ref(), stamp, &|key, stamp, text| {
+                self.mac_of(key, stamp, text)
+            })
         });
         let recorded = recorded.map_err(|error| StoreReply::Denied(error.to_string()))?;
 
@@ -98,6 +100,21 @@ impl EmbeddedStore {
             results.truncate(if *held { branch_lengths.0 } else { branch_lengths.1 });
         }
         Ok(reply)
+    }
+
+    /// Sets the key for the MACs of access rules. Only the first call has an effect.
+    pub fn set_rule_key(&self, key: RuleKey) {
+        let _ = self.inner.hints.rule_key.set(key);
+    }
+
+    /// Returns whether this server has that key.
+    pub fn has_rule_key(&self) -> bool {
+        self.inner.hints.rule_key.get().is_some()
+    }
+
+    /// Returns the MAC for a version of the access rule `key`; `None` without the key for that.
+    pub fn mac_of(&self, key: &str, stamp: Stamp, text: Option<&[u8]>) -> Option<Mac> {
+        Some(self.inner.hints.rule_key.get()?.mac(key, stamp, text))
     }
 
     /// Notes that this server gives up its log, with writes that the other servers have lost.

@@ -3,9 +3,9 @@
 //! A client that hands back, takes over or accepts says so with a *proposal*: a write of a record. The leader takes that write out
 //! of the transaction, checks it, and writes a record of its own.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
-use super::{Cause, Journal, KeyHash, Listing, Record, STAMPS_PREFIX, Stamp, listed_stamp};
+use super::{Cause, Journal, KeyHash, Listing, MacOf, Record, STAMPS_PREFIX, Stamp, listed_stamp};
 use crate::{
     area::{self, ROLLOUTS_PREFIX, SHARED_PREFIXES},
     command::{Lifetime, Operation, Transaction},
@@ -79,13 +79,19 @@ pub fn with_record(
     transaction: &Transaction,
     proposal: Option<&Record>,
     stamp: Stamp,
+    mac_of: MacOf<'_>,
 ) -> Result<Transaction, ProposalError> {
-    let then = listings(kv, &transaction.then, stamp);
-    let then = match proposal {
+    let then_texts = changed_texts(kv, &transaction.then);
+    let then = listings(&then_texts, stamp);
+    let mut then = match proposal {
         Some(proposal) => with_original_stamps(journal, then, proposal, stamp)?,
         None => Record { entries: then, ..Record::default() },
     };
-    let otherwise = Record { entries: listings(kv, &transaction.otherwise, stamp), ..Record::default() };
+    add_macs(&mut then, kv, &then_texts, mac_of);
+
+    let otherwise_texts = changed_texts(kv, &transaction.otherwise);
+    let mut otherwise = Record { entries: listings(&otherwise_texts, stamp), ..Record::default() };
+    add_macs(&mut otherwise, kv, &otherwise_texts, mac_of);
 
     // Making room can wait for the next transaction.
     for max_trimmed in [MAX_TRIMMED, 0] {
@@ -102,33 +108,61 @@ pub fn with_record(
     if proposal.is_some() { Err(ProposalError::TooLarge) } else { Ok(transaction.clone()) }
 }
 
-/// Lists the entries that `operations` change in the state `kv`.
-fn listings(kv: &Kv, operations: &[Operation], stamp: Stamp) -> Vec<Listing> {
-    let mut is_removed = BTreeMap::<&str, bool>::new();
+/// The new text of each entry; `None` for a removal.
+type Texts<'a> = BTreeMap<&'a str, Option<&'a [u8]>>;
+
+/// Returns the entries with stamps that `operations` change in the state `kv`.
+fn changed_texts<'a>(kv: &'a Kv, operations: &'a [Operation]) -> Texts<'a> {
+    let mut texts = Texts::new();
     for operation in operations {
         match operation {
             Operation::Get(_) => {}
-            Operation::Put { key, .. } => {
-                is_removed.insert(key.as_str(), false);
+            Operation::Put { key, value, .. } => {
+                texts.insert(key.as_str(), Some(value));
             }
             // Anybody may delete a key that does not exist. That must not count against an entry that a member keeps.
             Operation::Delete(key) if kv.get(key).is_none() => {
-                is_removed.remove(key.as_str());
+                texts.remove(key.as_str());
             }
             Operation::Delete(key) => {
-                is_removed.insert(key.as_str(), true);
+                texts.insert(key.as_str(), None);
             }
             Operation::DeletePrefix(deleted) => {
-                is_removed.retain(|key, _| !key.starts_with(deleted.as_str()));
+                texts.retain(|key, _| !key.starts_with(deleted.as_str()));
                 for prefix in prefixes().filter_map(|prefix| area::overlap(prefix, deleted)) {
-                    is_removed.extend(kv.with_prefix(prefix).map(|(key, _)| (key.as_str(), true)));
+                    texts.extend(kv.with_prefix(prefix).map(|(key, _)| (key.as_str(), None)));
                 }
             }
         }
     }
 
-    let entries = is_removed.into_iter().filter(|(key, _)| has_stamps(key));
-    entries.map(|(key, removed)| Listing { key: KeyHash::of(key), stamp, removed }).collect()
+    texts.retain(|key, _| has_stamps(key));
+    texts
+}
+
+fn listings(texts: &Texts<'_>, stamp: Stamp) -> Vec<Listing> {
+    texts
+        .iter()
+        .map(|(key, text)| Listing { key: KeyHash::of(key), stamp, removed: text.is_none(), mac: None })
+        .collect()
+}
+
+/// Gives the access rules in `record` their MACs, and takes any that a client has proposed from the other entries.
+fn add_macs(record: &mut Record, kv: &Kv, changed: &Texts<'_>, mac_of: MacOf<'_>) {
+    let mut rules = HashMap::new();
+    // Only such a record lists entries that its transaction leaves as they are.
+    if record.cause == Cause::TakenOver {
+        for (key, entry) in kv.with_prefix(RULES_PREFIX) {
+            rules.insert(KeyHash::of(key.as_str()), (key.as_str(), Some(&entry.value[..])));
+        }
+    }
+    for (key, text) in changed.iter().filter(|(key, _)| key.starts_with(RULES_PREFIX)) {
+        rules.insert(KeyHash::of(key), (*key, *text));
+    }
+
+    for listing in &mut record.entries {
+        listing.mac = rules.get(&listing.key).and_then(|(key, text)| mac_of(key, listing.stamp, *text));
+    }
 }
 
 /// Returns the record for the `written` entries, with the stamps that `proposal` gives them.
@@ -191,5 +225,6 @@ fn has_stamps(key: &str) -> bool {
     prefixes().any(|prefix| key.starts_with(prefix))
 }
 
+const RULES_PREFIX: &str = "intentions/";
 /// Most records that one transaction removes. It adds one, so the journal is soon within its limits again.
 const MAX_TRIMMED: usize = 32;

@@ -6,6 +6,8 @@
 //! Some changes have no stamp: those in etcd, those of release 0.6, and the end of a lease. If the store has gone back, an entry that
 //! differs without a stamp is kept too, unless the store's revision of it is later than all that the sidecar has seen.
 
+pub mod recall;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -268,7 +270,7 @@ impl Memory {
         if !overwritten.is_empty() {
             let listings = self.lost.0.values_mut().flat_map(|record| &mut Arc::make_mut(record).entries);
             for listing in listings.filter(|listing| overwritten.contains(&listing.key)) {
-                *listing = Listing { key: KeyHash::of(""), removed: true, ..*listing };
+                *listing = Listing { key: KeyHash::of(""), removed: true, mac: None, ..*listing };
             }
         }
     }

@@ -7,6 +7,7 @@
 //!   and lists the changed keys. The latest records are the [`Journal`], which goes back together with the entries.
 //! - [`memory`] is what a sidecar remembers of the journal. A record that it knows, and that the store lacks, is *lost*. The
 //!   sidecar *keeps* the entries of lost records, and hands back those that it may write, with their original stamps.
+//! - [`memory::recall`] gives a server that went back together with the store the access rules that it has forgotten.
 //! - [`review`] chooses among what the members keep, for the operator who takes over the rest.
 //!
 //! **The invariant:** a sidecar replaces its version of an entry only by one that was written later, or after an operator has
@@ -109,7 +110,18 @@ pub struct Listing {
     /// Whether the entry was removed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
+    /// Set for an access rule, if the leader has the key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mac: Option<Mac>,
 }
+
+/// Proves that a leader has written one version of an entry. 64 bits are enough, because only a server can test a guess.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Mac(pub u64);
+
+/// Computes the MAC for a key, a stamp, and a text or a removal. It returns `None` without the key for that.
+pub type MacOf<'a> = &'a dyn Fn(&str, Stamp, Option<&[u8]>) -> Option<Mac>;
 
 /// Why a transaction was made.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

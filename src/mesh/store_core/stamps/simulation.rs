@@ -161,7 +161,8 @@ impl World {
             0..22 => self.change(),
             // Other keys use up revisions, so that a store that went back soon passes those of its members.
             22..27 => drop(self.store.change(vec![put("shop/colour", "red")])),
-            27..57 => self.read(member),
+            27..50 => self.read(member),
+            50..57 => self.meet(member),
             57..69 => self.hand_back(member),
             69..73 => self.backups.push(self.image()),
             73..77 => self.snapshots.push(self.image()),
@@ -202,6 +203,42 @@ impl World {
         if !self.members[member].is_cut_off {
             self.members[member].read(&self.store, &self.model);
         }
+    }
+
+    /// The server asks `member`, which may not have read the store for a long time. It then denies whatever that member has seen
+    /// denied later.
+    fn meet(&mut self, member: usize) {
+        if member == SERVER || self.members[member].is_cut_off || self.members[SERVER].is_cut_off {
+            return;
+        }
+        self.read(SERVER);
+
+        let (server, others) = self.members.split_first_mut().unwrap();
+        let member = &others[member - 1];
+        let stored = server.readable(&self.store);
+        let recalled = server.sidecar.recall(&member.sidecar, &self.store, stored);
+
+        for key in KEYS.into_iter().filter(|key| key.starts_with("intentions/")) {
+            let (stamp, text) = &member.expected[key];
+            let is_newer = *stamp > server.expected[key].0;
+            // Accepting a state gives all entries its stamp, but is no change of them.
+            let is_change = self.changes.get(stamp).is_some_and(|keys| keys.contains(key));
+            if is_newer && is_change && text.as_deref() == Some("deny") {
+                assert_eq!(server.sidecar.entries.get(key).map(|entry| &*entry.text), Some("deny"), "{key}");
+            }
+
+            if let Some(kept) = recalled.kept().get(key)
+                && kept.version.stamp > server.expected[key].0
+            {
+                let version = (kept.version.stamp, kept.version.text.as_deref().map(str::to_owned));
+                assert!(
+                    version.1 == *text && version.0 <= *stamp,
+                    "the member never had this version of {key}"
+                );
+                server.expected.insert(key, version);
+            }
+        }
+        server.save();
     }
 
     /// The member may not have read the store for a long time.

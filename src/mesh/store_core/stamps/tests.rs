@@ -13,6 +13,12 @@ use crate::{
 
 const RULE: &str = "intentions/web/shop";
 
+/// Stands for the key that only servers have.
+#[expect(clippy::unnecessary_wraps, reason = "it is a `MacOf`")]
+pub(super) fn mac_of(key: &str, stamp: Stamp, text: Option<&[u8]>) -> Option<Mac> {
+    Some(Mac(xxh64(format!("{key} {stamp:?} {text:?}").as_bytes(), 7)))
+}
+
 /// A store with its leader.
 #[derive(Clone)]
 pub(super) struct TestStore {
@@ -48,6 +54,7 @@ impl TestStore {
             &transaction,
             proposal.as_ref(),
             journal.head().next(self.now_ms),
+            &mac_of,
         )
     }
 
@@ -93,6 +100,17 @@ pub(super) struct Sidecar {
 impl Sidecar {
     fn read(&mut self, store: &TestStore) {
         self.read_part(store, store.entries());
+    }
+
+    /// Asks `member` for the rules that this sidecar, a server, has forgotten. Returns the memory right after that.
+    pub(super) fn recall(&mut self, member: &Self, store: &TestStore, stored: Entries) -> Memory {
+        let told = member.memory.tell(&self.memory.known(), || member.entries.clone());
+        self.read_part(store, stored.clone());
+        self.memory.recall(&told, &stored, &mac_of, |text| text == "deny");
+
+        let recalled = self.memory.clone();
+        self.read_part(store, stored);
+        recalled
     }
 
     /// Reads a store that shows it only the entries `stored`.
@@ -227,7 +245,7 @@ fn a_member_cannot_put_a_stamp_on_an_entry_that_it_does_not_write() {
     store.restore(&snapshot);
 
     let stamp = Stamp(store.now_ms * 1000);
-    let listing = |key| Listing { key: KeyHash::of(key), stamp, removed: true };
+    let listing = |key| Listing { key: KeyHash::of(key), stamp, removed: true, mac: None };
     let entries = [RULE, "intentions/batch/shop", "intentions/a/web"].map(listing).into();
     let proposal =
         leader::proposal(Stamp(1), &Record { cause: Cause::HandedBack, entries, ..Record::default() });
@@ -295,4 +313,45 @@ fn a_memory_survives_its_file() {
     sidecar.read(&store);
     let saved = serde_json::to_string(&sidecar.memory).unwrap();
     assert_eq!(serde_json::from_str::<Memory>(&saved).unwrap(), sidecar.memory);
+}
+
+/// Returns the rules of a server that has returned to a snapshot with `before`, and has then asked a member that saw `lost`.
+fn recalled(before: Vec<Operation>, lost: Vec<Operation>, forge: impl Fn(&mut Sidecar)) -> Vec<String> {
+    let (mut store, mut server, mut member) = (TestStore::new(), Sidecar::default(), Sidecar::default());
+    store.change(before);
+    server.read(&store);
+    let snapshot = store.clone();
+    store.change(lost);
+    member.read(&store);
+    forge(&mut member);
+
+    store.return_to(&snapshot);
+    server.recall(&member, &store, store.entries());
+    server.entries.iter().map(|(key, entry)| format!("{key} {}", entry.text)).collect()
+}
+
+#[test]
+fn a_server_recalls_what_keeps_callers_out_and_nothing_that_lets_one_in() {
+    let before = ["allow", "allow", "deny", "deny"].into_iter().zip(1..);
+    let before = before.map(|(text, number)| put(&format!("intentions/{number}"), text)).collect();
+    let lost = vec![
+        put("intentions/1", "deny"),
+        delete("intentions/2"),
+        put("intentions/3", "allow"),
+        delete("intentions/4"),
+        put("intentions/5", "allow"),
+        put("intentions/6", "deny"),
+        put("routes/a", "deny"),
+    ];
+    assert_eq!(
+        recalled(before, lost, |_| {}),
+        ["intentions/1 deny", "intentions/3 deny", "intentions/4 deny", "intentions/6 deny"]
+    );
+}
+
+#[test]
+fn a_server_recalls_no_text_that_a_member_has_invented() {
+    let forge = |member: &mut Sidecar| member.entries.get_mut(RULE).unwrap().text = "deny".into();
+    let rules = recalled(vec![put(RULE, "allow")], vec![put(RULE, "allow less")], forge);
+    assert_eq!(rules, [format!("{RULE} allow")]);
 }

@@ -2,7 +2,7 @@
 //! store and applied by all sidecars, over their configuration file. `store_to_workers` reads the store, `local_copy`
 //! has the local copy, `view` shows the result. `config` merges the records with the file, and the reloader applies
 //! them. If the store goes back in time, `loss_check` notices it, `hand_back` returns what this sidecar has kept, and `witnesses`
-//! tells an operator about the rest.
+//! tells an operator about the rest. A server that has gone back too gets its access rules by `recall`.
 
 mod asked_member;
 mod client_admission;
@@ -14,6 +14,7 @@ mod loss_check;
 mod neighbours;
 mod no_effect;
 mod older_release;
+mod recall;
 mod recent_changes;
 pub(crate) mod rollouts;
 mod route_effect;
@@ -30,12 +31,14 @@ mod witnesses;
 
 use std::sync::Arc;
 
-use tokio::sync::watch;
+use futures_util::future::OptionFuture;
+use tokio::sync::{mpsc, watch};
 
 pub use self::{
     asked_member::{AskedMember, CHECK_METHOD, answer as answer_check},
     local_copy::{Saved, saved_records},
     neighbours::{instances, known_services},
+    recall::{RECALL_METHOD, answer as answer_recall},
     sidecar_status::{STATUS_METHOD, answer as answer_status, query_all as query_sidecars},
     view::{applied_entry, intentions, list_status, policies, rate_limits, routes_elsewhere},
     vote::{VOTE_METHOD, Voter, shutting_down},
@@ -43,9 +46,9 @@ pub use self::{
 };
 use self::{client_admission::SavedRules, store_to_workers::Follower};
 use outrigger_config::Config;
-use outrigger_process::{reload::ReloadHandle, state::Process};
+use outrigger_process::{calls::MemberCalls, reload::ReloadHandle, state::Process};
 use outrigger_rt::Phase;
-use outrigger_store::Store;
+use outrigger_store::{EmbeddedStore, Store};
 use outrigger_telemetry::metrics::SharedMetrics;
 
 /// Reads the local copy of the shared configuration, or returns an empty one. Blocks.
@@ -61,6 +64,7 @@ pub fn start(
     reload: ReloadHandle,
     first: Saved,
     trust: impl Future<Output = ()> + Send + 'static,
+    calls: MemberCalls,
     process: &mut Process,
 ) {
     let bundle = process.state.running().bundle;
@@ -82,6 +86,14 @@ pub fn start(
     process.spawn_until(Phase::Stopped, "age of the shared configuration", age);
     let ((applied_tx, mut rules_read), (known_tx, rules_applied)) =
         (watch::channel(false), watch::channel(false));
+
+    // Only a server goes back together with the store, and only one with an application has callers.
+    let (recalled_tx, recollections) = mpsc::channel(1);
+    let recalls =
+        bundle.listeners.inbound.is_some() && store.embedded().is_some_and(EmbeddedStore::has_rule_key);
+    let mut asker =
+        recalls.then(|| recall::Asker::new(Arc::clone(&process.state), store.clone(), calls, recalled_tx));
+
     let (tenants_store, state) = (store.clone(), Arc::clone(&process.state));
     process.spawn_until(Phase::Stopped, "reach of rules", async move {
         if rules_read.wait_for(|is_read| *is_read).await.is_ok() {
@@ -89,15 +101,22 @@ pub fn start(
             if has_copy && !state.running().has_inherited_sockets {
                 trust.await;
             }
-            known_tx.send_replace(true);
-            // Pods may not read the history, and reading that of etcd writes to it.
-            if tenants_store.embedded().is_some()
-                && !state.tenants.is_pod(&state.running().bundle.directory.local.name)
+            // A process that has handed over its sockets has not gone back in between.
+            if let Some(asker) = &mut asker
+                && !state.running().has_inherited_sockets
             {
-                Box::pin(recent_changes::read_history(tenants_store, state)).await;
+                asker.ask_at_start().await;
             }
+            known_tx.send_replace(true);
+
+            // Pods may not read the history, and reading that of etcd writes to it.
+            let reads_history = tenants_store.embedded().is_some()
+                && !state.tenants.is_pod(&state.running().bundle.directory.local.name);
+            let history = reads_history.then(|| Box::pin(recent_changes::read_history(tenants_store, state)));
+            tokio::join!(OptionFuture::from(history), OptionFuture::from(asker.map(recall::Asker::run)));
         }
     });
+
     let saved =
         match (has_copy && !first.memory.awaits_proof(), process.state.running().has_inherited_sockets) {
             (false, _) => SavedRules::None,
@@ -112,6 +131,7 @@ pub fn start(
         (Arc::clone(&process.state), first),
         persist_tx,
         applied_tx,
+        recollections,
     );
     // Requests are served during the drain, so updates continue until then.
     process.spawn_until(Phase::Stopped, "shared configuration", follower.run());

@@ -8,14 +8,16 @@ use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration}
 
 use bytes::Bytes;
 use futures_util::future::{select_all, try_join_all};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 use super::{
     local_copy::Saved,
     loss_check::{self, Expectation},
+    recall::Recollection,
     recent_changes::{self, Write},
     rollouts::{PREFIXES, StoredConfig},
 };
+use outrigger_config::Record;
 use outrigger_process::{
     records::{SharedRecords, StoredRecord},
     reload::ReloadHandle,
@@ -31,7 +33,7 @@ use outrigger_store_core::{
     outcome::Change,
     stamps::{
         Entries, Entry, Journal, STAMPS_PREFIX,
-        memory::{Memory, Reading},
+        memory::{Memory, Reading, recall::Told},
     },
 };
 use outrigger_telemetry::metrics::SharedMetrics;
@@ -73,6 +75,8 @@ pub(super) struct Follower {
     has_quorum_read: bool,
     /// Set when the authorization rules of the store are applied.
     rules_applied: watch::Sender<bool>,
+    /// What members have told this server. It has no sender on other sidecars.
+    recollections: mpsc::Receiver<Recollection>,
 }
 
 /// The store at one revision.
@@ -128,6 +132,7 @@ impl Follower {
         (state, first): (Arc<ProcessState>, Saved),
         persist_tx: watch::Sender<Option<Saved>>,
         rules_applied: watch::Sender<bool>,
+        recollections: mpsc::Receiver<Recollection>,
     ) -> Self {
         let revision = first.records.revision;
         if let Some(store) = store.embedded() {
@@ -153,6 +158,7 @@ impl Follower {
             has_old_copy: first.exists,
             has_quorum_read: false,
             rules_applied,
+            recollections,
         }
     }
 
@@ -340,6 +346,14 @@ impl Follower {
             let result = tokio::select! {
                 result = tokio::time::timeout(timeout, next_changes(&mut watches)) => result,
                 () = self.store.id_changed(known_id) => return Err(FollowError::Resync),
+                Some(Recollection { told, done }) = self.recollections.recv() => {
+                    if self.recall(&told).is_none() {
+                        continue;
+                    }
+                    self.recall_if_lost(&told).await?;
+                    drop(done);
+                    return Err(FollowError::Resync);
+                }
                 () = loss_check::until_loss(&self.store, expected, &mut self.highest) => {
                     // The loss of a restore is no surprise.
                     if self.content.store_id == self.store.asked_id() {
@@ -359,6 +373,39 @@ impl Follower {
             self.remember(false);
             self.apply(writes).await?;
         }
+    }
+
+    /// Applies the access rules that members have `told`, if the store has really lost them. A server that is only behind must not
+    /// apply them before the rest of their change.
+    async fn recall_if_lost(&mut self, told: &[Told]) -> Result<(), FollowError> {
+        let Ok(confirmed) = self.scan(Level::Strong).await else { return Ok(()) };
+        if confirmed.store_id != self.content.store_id || confirmed.revision < self.content.revision {
+            // The next reading deals with that, and the members are asked again.
+            return Ok(());
+        }
+        self.replace(confirmed, clock::wall_ms() / 1000).await?;
+
+        let Some(memory) = self.recall(told) else { return Ok(()) };
+        tracing::warn!(
+            "members know access rules that this server and the store have lost; applying those that restrict callers"
+        );
+        self.memory = Arc::new(memory);
+        self.apply(Vec::new()).await
+    }
+
+    /// Returns the memory with the versions in `told`; `None` if it would take none of them.
+    fn recall(&self, told: &[Told]) -> Option<Memory> {
+        let store = self.store.embedded()?;
+        let stored = as_entries(&self.content.entries.shared());
+        let denies = |text: &str| {
+            Record::new(RecordKind::Intention, "rule".into(), Bytes::copy_from_slice(text.as_bytes()))
+                .denies()
+        };
+
+        let mut memory = Memory::clone(&self.memory);
+        memory
+            .recall(told, &stored, &|key, stamp, text| store.mac_of(key, stamp, text), denies)
+            .then_some(memory)
     }
 
     /// Whether the new records among `changes` follow those that this sidecar has. They do not if the store went back, and has passed
@@ -457,7 +504,7 @@ impl Follower {
     }
 }
 
-fn as_entries(records: &[StoredRecord]) -> Entries {
+pub(super) fn as_entries(records: &[StoredRecord]) -> Entries {
     let entry = |StoredRecord { record, revision }: &StoredRecord| {
         (record.key(), Entry { text: String::from_utf8_lossy(&record.text).into(), revision: *revision })
     };

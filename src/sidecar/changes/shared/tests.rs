@@ -69,8 +69,9 @@ fn follow_store(store: Store, first: SharedRecords) -> Following {
         SharedView::default(),
         Drain::default().watch(),
     ));
-    let follower =
-        Follower::new(store.clone(), reload, (Arc::clone(&state), saved(first, false)), keep, is_read);
+    let (_, recollections) = tokio::sync::mpsc::channel(1);
+    let start = (Arc::clone(&state), saved(first, false));
+    let follower = Follower::new(store.clone(), reload, start, keep, is_read, recollections);
     tokio::spawn(follower.run());
     Following { store, state, updates, kept, read }
 }

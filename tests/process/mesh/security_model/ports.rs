@@ -221,6 +221,7 @@ pub(super) async fn can_ask(mesh: &Mesh, party: Party, topic: &str, subject: &st
         "rules/callers" | "health" | "canary/numbers" => json!([]),
         "shared/standing" => json!({ "revision": 0, "wait_ms": 0 }),
         "shared/kept" => json!({ "store": null, "head": 0, "wants_report": false }),
+        "shared/recall" => json!({ "floor": 0, "stamps": [] }),
         "shared/vote" => json!({ "entries": [], "changed": [] }),
         "shared/check" => json!({ "instances": "shop" }),
         "operators/keys" => json!("initial"),

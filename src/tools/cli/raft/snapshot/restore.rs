@@ -169,7 +169,7 @@ fn text(restored: &Restored) -> String {
         lines.push("the files of this server were kept; only the store was restored\n".to_owned());
     }
     lines.push(
-        "the store has the rules, routes and `kv` entries of the backup, and this server may serve callers that were denied since\n\
+        "the store has the rules, routes and `kv` entries of the backup\n\
          the members keep their newer rules: after the start, `outrigger state revert before-restore` takes them over, \
          and `outrigger state revert restored` makes them follow the backup\n"
             .to_owned(),
