@@ -22,7 +22,7 @@ def alone() -> None:
     with echo_app() as app:
         config = base_config(app)
         config["routes"][0]["name"] = "renamed"
-        config["routes"].insert(0, {"name": "odd", "match": {"path_regex": "/<script>.*"}, "service": "app"})
+        config["routes"].insert(0, {"name": "odd", "match": {"path_regex": "/(<script>)?odd/.*"}, "service": "app"})
         with Sidecar(config) as sidecar, dashboard(sidecar.admin, ("net::ERR_", "status of 400")) as tab:
             use_keyboard(tab)
             texts = ("All is well", "No calls right now", "1 of 1 healthy", "renamed", "Waiting for requests", "has no store",
@@ -72,7 +72,7 @@ def show_markup(tab: Tab, sidecar: Sidecar) -> None:
     page = tab.page
     page.route("**/v1/**", rename)
     tab.go("Routes")
-    tab.shows(tab.card("Routes of this sidecar"), MARKUP, "/<script>.*")
+    tab.shows(tab.card("Routes of this sidecar"), MARKUP, "/(<script>)?odd/.*")
     header = "x-note: it's $HOME <b>"
     page.get_by_label("Headers").fill(header)
     tab.enter("URL", "http://app/a?b&c")
