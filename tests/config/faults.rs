@@ -71,6 +71,16 @@ fn a_rule_that_cannot_work_is_an_error_in_a_file_and_at_a_write_and_a_fault_once
 }
 
 #[test]
+fn only_a_rule_that_denies_may_name_a_character_that_paths_encode() {
+    let file = |action: &str| {
+        let rule = format!("source: web, action: {action}, permissions: [{{ path_regex: '/.*<script>.*' }}]");
+        format!("{MEMBER}intentions: {{ rules: [{{ {rule} }}] }}")
+    };
+    valid(&file("deny"));
+    assert_eq!(codes(&file("allow")), ["OR242"]);
+}
+
+#[test]
 fn a_wildcard_is_valid_wherever_it_denies() {
     for keys in [
         "action: deny, permissions: [{ path: /admin/* }]",

@@ -140,11 +140,14 @@ fn check_path(path: &PathPattern, owner: &Node, comparison: Comparison, report: 
         (PathPattern::Exact(text) | PathPattern::Prefix(text), _) => {
             text.split('/').any(is_dots).then_some(DOT_SEGMENTS)
         }
-        (PathPattern::Regex(regex), Comparison::Strict) => path_regex_problem(regex),
+        (PathPattern::Regex(regex), Comparison::Strict) => path_regex_problem(regex, "\"<>`?#"),
         (PathPattern::Regex(regex), Comparison::Broad) if regex.written().ends_with("/*") => {
             Some(GLOB_IN_REGEX)
         }
-        (PathPattern::Regex(regex), Comparison::Broad) => path_regex_problem(&regex.without_line_breaks()),
+        // Such a rule also sees the path with its ASCII characters decoded.
+        (PathPattern::Regex(regex), Comparison::Broad) => {
+            path_regex_problem(&regex.without_line_breaks(), "?#")
+        }
     };
     add_problem(problem, node.span, report);
 }
@@ -245,9 +248,10 @@ fn value_problem(value: &ValueMatch, comparison: Comparison) -> Option<Problem> 
     }
 }
 
-fn path_regex_problem(regex: &Pattern) -> Option<Problem> {
+/// `escaped` are the visible characters of ASCII that no compared path has.
+fn path_regex_problem(regex: &Pattern, escaped: &str) -> Option<Problem> {
     let hir = parse(regex)?;
-    let is_escaped = |character: char| !character.is_ascii_graphic() || "\"<>`?#".contains(character);
+    let is_escaped = |character: char| !character.is_ascii_graphic() || escaped.contains(character);
     match needs(&hir, &is_escaped) {
         Some('\r' | '\n') => return Some(LINE_BREAK),
         Some('?' | '#') => {
