@@ -14,9 +14,10 @@ use super::{
 use outrigger_config::{MASK, Record, mask_all_headers, mask_rule_headers, mask_secret_headers};
 use outrigger_rt::run_blocking;
 
-/// Whether the documents at `path` have access rules, routes, or the texts of shared entries.
+/// Whether the documents at `path` have settings from shared entries, or their texts.
 pub(super) fn applies_to(path: &str) -> bool {
-    ["/v1/config", INTENTIONS, "/v1/routes", "/v1/state", "/v1/state/diff"].contains(&path)
+    ["/v1/config", INTENTIONS, "/v1/routes", "/v1/policies", "/v1/ratelimits", "/v1/state", "/v1/state/diff"]
+        .contains(&path)
 }
 
 /// Returns `response` without those values.
@@ -35,12 +36,8 @@ pub(super) async fn mask(response: AdminResponse) -> Result<AdminResponse, Probl
 }
 
 fn mask_document(document: &mut Value) {
-    mask_rule_headers(document);
-
-    // The effective configuration does not say which of its routes are private entries, so all lose their values.
-    if let Some(routes) = document.get_mut("routes") {
-        mask_all_headers(routes);
-    }
+    // The effective configuration does not say which of its values are from private entries, so all are masked.
+    mask_all_headers(document);
 
     for item in document.get_mut("items").and_then(Value::as_array_mut).into_iter().flatten() {
         mask_texts(item);
