@@ -285,7 +285,8 @@ def tenants() -> None:
     check({one["state"] for one in listed if one["service"] == "web.lodger"} == {"current"}, "the pod is current", listed)
     for command in commands("What a pod may do"):
         shell(command.replace("web.prod", "web.lodger"))
-    check(until(lambda: in_pod("kv put a 1").returncode == 0, "the pod writes"), "the operator lets an account use keys")
+    check(until(lambda: in_pod("kv put web.lodger/a 1").returncode == 0, "the pod writes"), "the operator lets an account use keys")
+    check(in_pod("kv put a 1").returncode == 6, "  but no others")
     kubectl("delete namespace lodger --wait=false")
 
 
