@@ -114,7 +114,7 @@ pub struct CallerAccess {
     /// The rules whose `except` names this caller.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub excepted_by: Vec<String>,
-    /// Whether a rule for exactly this caller allows it only some requests, even if another rule denies them now.
+    /// Whether a rule for this caller allows it only some requests, even if another rule denies them now.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_limited_rule: bool,
 }

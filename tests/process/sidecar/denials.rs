@@ -70,11 +70,17 @@ async fn deny_and_allow_keep_the_limits_in_the_file_of_another_sidecar() {
     })
     .await;
 
-    for source in ["web", "*"] {
-        server.succeed(&["intentions", "deny", source, "--to", "shop"]).await;
+    for pause in [
+        &["web", "--to", "shop"][..],
+        &["web", "--to", "shop", "--name", "pause"],
+        &["spiffe://mesh.local/service/web", "--to", "shop"],
+        &["w*", "--to", "shop"],
+        &["*", "--to", "*"],
+    ] {
+        server.succeed(&[&["intentions", "deny"], pause].concat()).await;
         assert!(!is_allowed(&server, "/products").await);
-        server.succeed(&["intentions", "allow", source, "--to", "shop"]).await;
-        assert!(is_allowed(&server, "/products").await && !is_allowed(&server, "/admin").await, "{source}");
+        server.succeed(&[&["intentions", "allow"], pause].concat()).await;
+        assert!(is_allowed(&server, "/products").await && !is_allowed(&server, "/admin").await, "{pause:?}");
     }
 }
 

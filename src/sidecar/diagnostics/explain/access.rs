@@ -120,7 +120,6 @@ fn callers(local: &Local) -> Vec<CallerAccess> {
         // The services of members are no secrets.
         let is_secret = rules.iter().any(|rule| local.is_rule_substituted(*rule, "source"))
             && !services.clone().chain(["*", ANONYMOUS]).any(|service| service == from);
-        let has_limited_rule = rules.iter().any(|rule| allows_only_some_requests(&local.rules()[*rule]));
         for (_, wider) in patterns.iter().filter(|(pattern, _)| pattern.covers(&from)) {
             // Only `*` in a rule that denies also means callers from outside.
             rules.extend(wider.iter().filter(|rule| {
@@ -130,6 +129,7 @@ fn callers(local: &Local) -> Vec<CallerAccess> {
         }
         rules.sort_unstable();
         rules.dedup();
+        let has_limited_rule = rules.iter().any(|rule| allows_only_some_requests(&local.rules()[*rule]));
         CallerAccess {
             from: if is_secret { MASK.to_owned() } else { from },
             has_limited_rule,

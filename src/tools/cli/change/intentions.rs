@@ -13,7 +13,7 @@ use super::{
 use crate::change::json::sorted;
 use outrigger_api::{
     explain::MeshAccess,
-    shared::{IntentionItem, IntentionList},
+    shared::{IntentionItem, IntentionList, SharedState},
     store::KeyValue,
 };
 use outrigger_changes::rule_name;
@@ -148,7 +148,8 @@ fn write(args: &RuleArgs, action: &str) -> Result<(), Failure> {
     };
     let remove = |name: &str, revision| {
         note(format!(
-            "note: this only removes the denial `{name}`; the other rules decide again what `{}` may do",
+            "note: this only removes the denial `{name}`; the other rules decide again what `{}` may do. To allow it everything, \
+             run the command again",
             args.source
         ));
         send("DELETE", name, revision, String::new())
@@ -184,36 +185,47 @@ fn find_existing(args: &RuleArgs, (name, name_beside): (&str, &str), wanted: &Va
     };
 
     let mut existing = Existing { named: read(name), ..Existing::default() };
-    if args.name.is_some() {
-        return existing;
+    if args.name.is_none() {
+        existing.beside = read(name_beside).map(|rule| rule.revision);
     }
-    existing.beside = read(name_beside).map(|rule| rule.revision);
 
     if wanted["action"] == "allow" && (existing.is_denied() || existing.beside.is_some()) {
-        let is_limited_allowance = |rule: &IntentionItem| {
-            rule.action.as_deref() == Some("allow")
-                && rule.source.as_ref() == Some(&args.source)
-                && wanted["destination"] == *rule.destination
-                && ["permissions", "role", "claims"].iter().any(|key| rule.settings.contains_key(*key))
-        };
-        let listed: IntentionList = args.admin.get(API_PATH).unwrap_or_default();
-        existing.has_limited_allowance = listed.items.iter().any(is_limited_allowance)
-            || is_limited_at_instances(args, &wanted["destination"]);
+        let denial = existing.named.as_ref().filter(|_| existing.is_denied());
+        let was_allowed = denial.is_some_and(|denial| has_replaced_allowance(args, name, denial.revision));
+        existing.may_have_limits = !was_allowed && may_have_limits(args, &wanted["destination"]);
     }
     existing
 }
 
-/// Asks the instances of `service` whether their rules let the source in only partly. They also know those in their own files.
-fn is_limited_at_instances(args: &RuleArgs, service: &Value) -> bool {
-    let access: MeshAccess = args.admin.get("/v1/mesh/access").unwrap_or_default();
-    let mut callers =
-        access.items.iter().filter(|item| *service == *item.service).flat_map(|item| &item.callers);
-    if args.source == "*" {
-        // Rules for single callers limit who may call at all. Each sidecar lists these two without any rule.
-        callers.any(|caller| caller.has_limited_rule || !["*", "anonymous"].contains(&caller.from.as_str()))
-    } else {
-        callers.any(|caller| caller.from == args.source && caller.has_limited_rule)
+/// Whether the rule `name` allowed its callers before it was written at `revision`.
+fn has_replaced_allowance(args: &RuleArgs, name: &str, revision: u64) -> bool {
+    let key = format!("{}{name}", RecordKind::Intention.prefix());
+    let before: SharedState =
+        args.admin.get(&format!("/v1/state?at={}", revision.saturating_sub(1))).unwrap_or_default();
+    let text = before.items.into_iter().find(|item| item.key == key).and_then(|item| item.content.value);
+    let rule = text.and_then(|text| Record::from_key(&key, text.into())?.to_json());
+    rule.is_some_and(|rule| rule["action"] == "allow")
+}
+
+/// Whether other rules may let the source into `service` only partly. The instances know, also of the rules in their own files.
+fn may_have_limits(args: &RuleArgs, service: &Value) -> bool {
+    // The rules for single callers or services limit a pattern.
+    if args.source.contains('*') || service.as_str().is_none_or(|service| service.contains('*')) {
+        return true;
     }
+
+    let access: MeshAccess = args.admin.get("/v1/mesh/access").unwrap_or_default();
+    let instances: Vec<_> = access.items.iter().filter(|item| *service == *item.service).collect();
+    if instances.is_empty() {
+        return true;
+    }
+
+    // An instance lists a SPIFFE ID of its own mesh by the name of the service.
+    let is_source = |from: &str| from == args.source || args.source.ends_with(&format!("/service/{from}"));
+    instances
+        .iter()
+        .flat_map(|item| &item.callers)
+        .any(|caller| caller.has_limited_rule && is_source(&caller.from))
 }
 
 /// Returns the default name of a rule, such as `web/shop`.

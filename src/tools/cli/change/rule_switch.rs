@@ -14,8 +14,8 @@ pub(super) struct Existing {
     pub(super) named: Option<StoredRule>,
     /// The revision of the rule that an earlier `deny` has written beside that one.
     pub(super) beside: Option<u64>,
-    /// Whether a rule with another name allows the caller only some requests, or only some of the callers that `*` stands for.
-    pub(super) has_limited_allowance: bool,
+    /// Whether the callers may have had less access before the denial than `allow` would give them, by rules with other names.
+    pub(super) may_have_limits: bool,
 }
 
 /// A rule in the store.
@@ -60,15 +60,13 @@ pub(super) fn decide(wanted: &Value, naming: Naming, existing: &Existing) -> Ste
 
     match (existing.beside, limit) {
         (Some(beside), _) if denies => Step::WriteBeside(beside),
-        (Some(beside), _) if existing.named.is_none() && !existing.has_limited_allowance => {
+        (Some(beside), _) if existing.named.is_none() && !existing.may_have_limits => {
             Step::WriteAndRemoveBeside(beside)
         }
         (Some(beside), _) => Step::RemoveBeside(beside),
         (None, Some(_)) if denies && naming == Naming::Default => Step::WriteBeside(0),
         (None, Some(limit)) => Step::Refuse { revision, limit },
-        (None, None) if !denies && existing.is_denied() && existing.has_limited_allowance => {
-            Step::Remove(revision)
-        }
+        (None, None) if !denies && existing.is_denied() && existing.may_have_limits => Step::Remove(revision),
         (None, None) => Step::Write(revision),
     }
 }
@@ -177,15 +175,12 @@ mod tests {
     fn allow_writes_its_rule_if_the_limited_one_was_removed_during_a_denial() {
         let existing = Existing { beside: Some(9), ..Existing::default() };
         assert_eq!(step("allow", &existing), Step::WriteAndRemoveBeside(9));
-        assert_eq!(
-            step("allow", &Existing { has_limited_allowance: true, ..existing }),
-            Step::RemoveBeside(9)
-        );
+        assert_eq!(step("allow", &Existing { may_have_limits: true, ..existing }), Step::RemoveBeside(9));
     }
 
     #[test]
     fn allow_only_lifts_a_denial_if_another_rule_limits_the_caller() {
-        let existing = Existing { has_limited_allowance: true, ..stored("deny", &json!({})) };
+        let existing = Existing { may_have_limits: true, ..stored("deny", &json!({})) };
         assert_eq!(step("allow", &existing), Step::Remove(7));
     }
 }
