@@ -1,6 +1,6 @@
 //! What the members keep when the store goes back in time, what comes back by itself, and the two commands for the rest.
 
-use std::{fs, process::Command};
+use std::{fs, path::Path, process::Command};
 
 use serde_json::Value;
 
@@ -63,6 +63,10 @@ async fn until_answered(server: &Machine, node: &str) {
     .await;
 }
 
+fn copy(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+}
+
 async fn back_up(server: &Machine, safe: &Directory) -> String {
     let backup = safe.0.join("backup").display().to_string();
     server.save_backup(&backup).await;
@@ -108,9 +112,6 @@ async fn after_a_restore_a_member_hands_back_its_own_changes_and_one_command_tak
 async fn a_server_that_returns_to_a_snapshot_and_uses_its_revisions_again_lifts_no_denial() {
     let (mut server, shop) = mesh().await;
     let safe = Directory::new();
-    let copy = |from: &std::path::Path, to: &std::path::Path| {
-        assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
-    };
     server.signal("STOP");
     copy(&server.path("."), &safe.0);
     server.signal("CONT");
@@ -159,6 +160,43 @@ async fn a_server_that_went_back_with_the_store_learns_a_denial_from_the_denied_
     insist(&server, &ACCEPT).await;
     eventually("shop serves web", async || (status().await == 200).then_some(())).await;
     until_condition_ends(&server, "shared-kept").await;
+}
+
+#[tokio::test]
+#[ignore = "full level: waits until a server gives up on its quorum"]
+async fn a_server_that_went_back_learns_a_denial_without_a_quorum() {
+    let app = App::with_body("shop").await;
+    let mut server = Machine::init("shop-1", &["--service", "shop", "--app", &app.endpoint()]).await;
+    let mut others = Vec::new();
+    for node in ["second", "third"] {
+        others.push(server.admit(&["--server"], node, &[]).await);
+    }
+    let web = server.admit(&["web"], "web-1", &[]).await;
+    eventually("three servers vote", async || {
+        (server.json("/v1/raft").await["voters"].as_array()?.len() == 3).then_some(())
+    })
+    .await;
+    insist(&server, &["intentions", "allow", "web", "--to", "shop"]).await;
+    eventually("the rule is saved", async || server.read("mesh/shared.json").contains("allow").then_some(()))
+        .await;
+    let safe = Directory::new();
+    server.signal("STOP");
+    copy(&server.path("."), &safe.0);
+    server.signal("CONT");
+    insist(&server, &["intentions", "deny", "web", "--to", "shop"]).await;
+    until_rules(&web, &["deny web"]).await;
+
+    for machine in others.iter_mut().chain([&mut server]) {
+        machine.stop("KILL").await;
+    }
+    fs::remove_dir_all(server.path("")).unwrap();
+    copy(&safe.0, &server.path(""));
+    server.launch().await;
+    eventually("shop denies web", async || {
+        (get(web.address(15001), "shop", "/").await.status == 403).then_some(())
+    })
+    .await;
+    assert!(app.requests().is_empty());
 }
 
 #[tokio::test]

@@ -133,6 +133,8 @@ pub struct BeforeRestore {
     pub changed_since: Vec<String>,
     /// With `restored`: the keys of the entries that members keep, and give up.
     pub given_up: Vec<String>,
+    /// The number of lost access rules whose text no member that has answered has.
+    pub missing_rules: usize,
 }
 
 impl Document for SharedChange {

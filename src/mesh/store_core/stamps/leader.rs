@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::{Cause, Journal, KeyHash, Listing, MacOf, Record, STAMPS_PREFIX, Stamp, listed_stamp};
+use super::{Cause, Journal, KeyHash, Listing, MacOf, Macs, Record, STAMPS_PREFIX, Stamp, listed_stamp};
 use crate::{
     area::{self, ROLLOUTS_PREFIX, SHARED_PREFIXES},
     command::{Lifetime, Operation, Transaction},
@@ -143,7 +143,7 @@ fn changed_texts<'a>(kv: &'a Kv, operations: &'a [Operation]) -> Texts<'a> {
 fn listings(texts: &Texts<'_>, stamp: Stamp) -> Vec<Listing> {
     texts
         .iter()
-        .map(|(key, text)| Listing { key: KeyHash::of(key), stamp, removed: text.is_none(), mac: None })
+        .map(|(key, text)| Listing { key: KeyHash::of(key), stamp, removed: text.is_none(), macs: None })
         .collect()
 }
 
@@ -161,7 +161,8 @@ fn add_macs(record: &mut Record, kv: &Kv, changed: &Texts<'_>, mac_of: MacOf<'_>
     }
 
     for listing in &mut record.entries {
-        listing.mac = rules.get(&listing.key).and_then(|(key, text)| mac_of(key, listing.stamp, *text));
+        listing.macs =
+            rules.get(&listing.key).and_then(|(key, text)| Macs::of(mac_of, key, listing.stamp, *text));
     }
 }
 

@@ -170,9 +170,30 @@ impl Memory {
         self.awaited.is_some()
     }
 
-    /// Returns whether the store has lost writes without a restore, and no operator has reviewed that yet.
+    /// Returns whether the store has lost writes without a restore, or an access rule that may be gone for good, and no operator has
+    /// reviewed that yet.
     pub fn knows_of_loss(&self) -> bool {
-        self.loss.is_some()
+        self.loss.is_some() || self.has_lost_private_rule()
+    }
+
+    /// Whether the store has lost an access rule that this sidecar may not read. Perhaps no other member has it either.
+    fn has_lost_private_rule(&self) -> bool {
+        if self.lost.0.is_empty() {
+            return false;
+        }
+
+        let mut lost = self.lost.index();
+        for (key, _) in self.kept.iter().filter(|(_, kept)| kept.version.text.is_some()) {
+            lost.remove(&KeyHash::of(key));
+        }
+
+        let stored = self.journal.index();
+        let reviewed = self.journal.milestones().reviewed;
+        lost.values().any(|listing| {
+            listing.macs.is_some()
+                && !listing.removed
+                && listing.stamp > listed_stamp(&stored, listing.key).max(reviewed)
+        })
     }
 
     /// Returns the ID of the store that was last read.
@@ -270,7 +291,7 @@ impl Memory {
         if !overwritten.is_empty() {
             let listings = self.lost.0.values_mut().flat_map(|record| &mut Arc::make_mut(record).entries);
             for listing in listings.filter(|listing| overwritten.contains(&listing.key)) {
-                *listing = Listing { key: KeyHash::of(""), removed: true, mac: None, ..*listing };
+                *listing = Listing { key: KeyHash::of(""), removed: true, macs: None, ..*listing };
             }
         }
     }

@@ -112,7 +112,25 @@ pub struct Listing {
     pub removed: bool,
     /// Set for an access rule, if the leader has the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub mac: Option<Mac>,
+    pub macs: Option<Macs>,
+}
+
+/// The proofs of one listing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Macs {
+    /// That the entry was changed at this time. A member that may not read the text can show this one.
+    pub change: Mac,
+    /// That it got this text, or was removed.
+    pub text: Mac,
+}
+
+impl Macs {
+    /// Returns those for the version of the entry `key` with this stamp and text; `None` as the text is a removal.
+    pub fn of(mac_of: MacOf<'_>, key: &str, stamp: Stamp, text: Option<&[u8]>) -> Option<Self> {
+        // No entry has such a key, so the two kinds cannot be confused.
+        let change = mac_of(&format!("changed/{key}"), stamp, None)?;
+        Some(Self { change, text: mac_of(key, stamp, text)? })
+    }
 }
 
 /// Proves that a leader has written one version of an entry. 64 bits are enough, because only a server can test a guess.

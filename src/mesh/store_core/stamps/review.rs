@@ -26,7 +26,7 @@ pub struct Version {
 impl Version {
     /// Returns how a record lists this version of the entry `key`.
     pub fn listing(&self, key: &str) -> Listing {
-        Listing { key: KeyHash::of(key), stamp: self.stamp, removed: self.text.is_none(), mac: None }
+        Listing { key: KeyHash::of(key), stamp: self.stamp, removed: self.text.is_none(), macs: None }
     }
 
     fn age(&self) -> (Stamp, Option<Revision>) {

@@ -2,7 +2,7 @@
 
 use super::{
     leader::ProposalError,
-    memory::{Memory, Reading},
+    memory::{Memory, Reading, recall::Judge},
     *,
 };
 use crate::{
@@ -106,7 +106,12 @@ impl Sidecar {
     pub(super) fn recall(&mut self, member: &Self, store: &TestStore, stored: Entries) -> Memory {
         let told = member.memory.tell(&self.memory.known(), || member.entries.clone());
         self.read_part(store, stored.clone());
-        self.memory.recall(&told, &stored, &mac_of, |text| text == "deny");
+        let judge = Judge {
+            mac_of: &mac_of,
+            denies: &|text| text == "deny",
+            is_allowed_already: &|text| text == "allow as before",
+        };
+        self.memory.recall(&told, &stored, &judge);
 
         let recalled = self.memory.clone();
         self.read_part(store, stored);
@@ -245,7 +250,7 @@ fn a_member_cannot_put_a_stamp_on_an_entry_that_it_does_not_write() {
     store.restore(&snapshot);
 
     let stamp = Stamp(store.now_ms * 1000);
-    let listing = |key| Listing { key: KeyHash::of(key), stamp, removed: true, mac: None };
+    let listing = |key| Listing { key: KeyHash::of(key), stamp, removed: true, macs: None };
     let entries = [RULE, "intentions/batch/shop", "intentions/a/web"].map(listing).into();
     let proposal =
         leader::proposal(Stamp(1), &Record { cause: Cause::HandedBack, entries, ..Record::default() });
@@ -341,11 +346,18 @@ fn a_server_recalls_what_keeps_callers_out_and_nothing_that_lets_one_in() {
         delete("intentions/4"),
         put("intentions/5", "allow"),
         put("intentions/6", "deny"),
+        put("intentions/7", "allow as before"),
         put("routes/a", "deny"),
     ];
     assert_eq!(
         recalled(before, lost, |_| {}),
-        ["intentions/1 deny", "intentions/3 deny", "intentions/4 deny", "intentions/6 deny"]
+        [
+            "intentions/1 deny",
+            "intentions/3 deny",
+            "intentions/4 deny",
+            "intentions/6 deny",
+            "intentions/7 allow as before"
+        ]
     );
 }
 
@@ -354,4 +366,29 @@ fn a_server_recalls_no_text_that_a_member_has_invented() {
     let forge = |member: &mut Sidecar| member.entries.get_mut(RULE).unwrap().text = "deny".into();
     let rules = recalled(vec![put(RULE, "allow")], vec![put(RULE, "allow less")], forge);
     assert_eq!(rules, [format!("{RULE} allow")]);
+}
+
+#[test]
+fn a_server_stops_using_a_rule_that_allows_if_a_member_knows_only_that_it_has_changed() {
+    let before = vec![put(RULE, "allow"), put("intentions/other", "deny")];
+    let lost = vec![put(RULE, "allow with a header"), put("intentions/other", "deny with a header")];
+    assert_eq!(recalled(before, lost, |member| member.entries.clear()), ["intentions/other deny"]);
+}
+
+#[test]
+fn a_member_reports_the_loss_of_a_rule_that_it_may_not_read_until_that_is_reviewed() {
+    let (mut store, mut member) = (TestStore::new(), Sidecar::default());
+    member.read(&store);
+    let backup = store.clone();
+    store.change(vec![put(RULE, "deny with a header")]);
+    member.read_part(&store, Entries::new());
+
+    store.restore(&backup);
+    member.read(&store);
+    assert!(member.memory.knows_of_loss());
+
+    let review = leader::proposal(Stamp(1), &Record { cause: Cause::TakenOver, ..Record::default() });
+    store.change(vec![review]);
+    member.read(&store);
+    assert!(!member.memory.knows_of_loss());
 }

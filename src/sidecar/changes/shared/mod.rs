@@ -31,8 +31,7 @@ mod witnesses;
 
 use std::sync::Arc;
 
-use futures_util::future::OptionFuture;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
 pub use self::{
     asked_member::{AskedMember, CHECK_METHOD, answer as answer_check},
@@ -91,8 +90,17 @@ pub fn start(
     let (recalled_tx, recollections) = mpsc::channel(1);
     let recalls =
         bundle.listeners.inbound.is_some() && store.embedded().is_some_and(EmbeddedStore::has_rule_key);
-    let mut asker =
-        recalls.then(|| recall::Asker::new(Arc::clone(&process.state), store.clone(), calls, recalled_tx));
+    let (has_asked, until_asked) = oneshot::channel();
+    if recalls {
+        let asker = recall::Asker::new(Arc::clone(&process.state), store.clone(), calls, recalled_tx);
+        process.spawn_until(
+            Phase::Stopped,
+            "recall of access rules",
+            asker.run(rules_read.clone(), has_asked),
+        );
+    } else {
+        drop(has_asked);
+    }
 
     let (tenants_store, state) = (store.clone(), Arc::clone(&process.state));
     process.spawn_until(Phase::Stopped, "reach of rules", async move {
@@ -101,19 +109,15 @@ pub fn start(
             if has_copy && !state.running().has_inherited_sockets {
                 trust.await;
             }
-            // A process that has handed over its sockets has not gone back in between.
-            if let Some(asker) = &mut asker
-                && !state.running().has_inherited_sockets
-            {
-                asker.ask_at_start().await;
-            }
+            let _ = until_asked.await;
             known_tx.send_replace(true);
 
             // Pods may not read the history, and reading that of etcd writes to it.
-            let reads_history = tenants_store.embedded().is_some()
-                && !state.tenants.is_pod(&state.running().bundle.directory.local.name);
-            let history = reads_history.then(|| Box::pin(recent_changes::read_history(tenants_store, state)));
-            tokio::join!(OptionFuture::from(history), OptionFuture::from(asker.map(recall::Asker::run)));
+            if tenants_store.embedded().is_some()
+                && !state.tenants.is_pod(&state.running().bundle.directory.local.name)
+            {
+                Box::pin(recent_changes::read_history(tenants_store, state)).await;
+            }
         }
     });
 
@@ -131,8 +135,7 @@ pub fn start(
         (Arc::clone(&process.state), first),
         persist_tx,
         applied_tx,
-        recollections,
     );
     // Requests are served during the drain, so updates continue until then.
-    process.spawn_until(Phase::Stopped, "shared configuration", follower.run());
+    process.spawn_until(Phase::Stopped, "shared configuration", follower.run(recollections));
 }

@@ -13,11 +13,10 @@ use tokio::sync::{mpsc, watch};
 use super::{
     local_copy::Saved,
     loss_check::{self, Expectation},
-    recall::Recollection,
+    recall::{self, Recollection},
     recent_changes::{self, Write},
     rollouts::{PREFIXES, StoredConfig},
 };
-use outrigger_config::Record;
 use outrigger_process::{
     records::{SharedRecords, StoredRecord},
     reload::ReloadHandle,
@@ -75,8 +74,6 @@ pub(super) struct Follower {
     has_quorum_read: bool,
     /// Set when the authorization rules of the store are applied.
     rules_applied: watch::Sender<bool>,
-    /// What members have told this server. It has no sender on other sidecars.
-    recollections: mpsc::Receiver<Recollection>,
 }
 
 /// The store at one revision.
@@ -132,7 +129,6 @@ impl Follower {
         (state, first): (Arc<ProcessState>, Saved),
         persist_tx: watch::Sender<Option<Saved>>,
         rules_applied: watch::Sender<bool>,
-        recollections: mpsc::Receiver<Recollection>,
     ) -> Self {
         let revision = first.records.revision;
         if let Some(store) = store.embedded() {
@@ -158,18 +154,17 @@ impl Follower {
             has_old_copy: first.exists,
             has_quorum_read: false,
             rules_applied,
-            recollections,
         }
     }
 
-    /// Follows the store until the reloader ends.
-    pub(super) async fn run(mut self) {
+    /// Follows the store until the reloader ends. `recollections` has a sender only on a server with an application.
+    pub(super) async fn run(mut self, mut recollections: mpsc::Receiver<Recollection>) {
         let (mut retries, mut is_logged) = (0_u32, false);
         loop {
-            let Err(error) = match self.read().await {
+            let Err(error) = match self.read(&mut recollections).await {
                 Ok(()) => {
                     (retries, is_logged) = (0, false);
-                    self.watch().await
+                    self.watch(&mut recollections).await
                 }
                 Err(error) => Err(error),
             };
@@ -194,8 +189,14 @@ impl Follower {
 
     /// Replaces the local copy with what a single server has, if that is newer. Without a quorum, clients are accepted with
     /// these rules while the quorum read still waits.
-    async fn update_copy(&mut self) -> Result<(), FollowError> {
-        let content = self.scan(Level::Eventual).await?;
+    async fn update_copy(
+        &mut self,
+        recollections: &mut mpsc::Receiver<Recollection>,
+    ) -> Result<(), FollowError> {
+        let content = tokio::select! {
+            scanned = self.scan(Level::Eventual) => scanned?,
+            Some(recollection) = recollections.recv() => return self.recall_without_quorum(recollection).await.map(drop),
+        };
         if content.revision <= self.content.revision {
             return Ok(());
         }
@@ -226,15 +227,18 @@ impl Follower {
     }
 
     /// Reads everything and applies it.
-    async fn read(&mut self) -> Result<(), FollowError> {
+    async fn read(&mut self, recollections: &mut mpsc::Receiver<Recollection>) -> Result<(), FollowError> {
         let server_changed = self.store.server_changed();
         if self.has_old_copy {
-            self.update_copy().await?;
+            self.update_copy(recollections).await?;
         }
 
         let level = if self.has_quorum_read { Level::Eventual } else { Level::Strong };
         let scanned = tokio::select! {
             scanned = self.scan(level) => scanned,
+            Some(recollection) = recollections.recv(), if !self.has_quorum_read => {
+                return self.recall_without_quorum(recollection).await.map(drop);
+            }
             () = server_changed, if !self.has_quorum_read => return Err(FollowError::Resync),
         };
         let mut content = match scanned {
@@ -330,7 +334,10 @@ impl Follower {
     }
 
     /// Applies each change, until an error occurs.
-    async fn watch(&mut self) -> Result<Infallible, FollowError> {
+    async fn watch(
+        &mut self,
+        recollections: &mut mpsc::Receiver<Recollection>,
+    ) -> Result<Infallible, FollowError> {
         let mut watches = self.content.watches(&self.store, self.content.revision);
         let timeout = if self.has_quorum_read { Duration::MAX } else { QUORUM_RETRY_INTERVAL };
         let known_id = self.store.id();
@@ -346,12 +353,14 @@ impl Follower {
             let result = tokio::select! {
                 result = tokio::time::timeout(timeout, next_changes(&mut watches)) => result,
                 () = self.store.id_changed(known_id) => return Err(FollowError::Resync),
-                Some(Recollection { told, done }) = self.recollections.recv() => {
-                    if self.recall(&told).is_none() {
+                Some(recollection) = recollections.recv() => {
+                    if !self.has_quorum_read {
+                        return self.recall_without_quorum(recollection).await;
+                    }
+                    if self.recall(&recollection.told).is_none() {
                         continue;
                     }
-                    self.recall_if_lost(&told).await?;
-                    drop(done);
+                    self.recall_if_lost(&recollection.told).await?;
                     return Err(FollowError::Resync);
                 }
                 () = loss_check::until_loss(&self.store, expected, &mut self.highest) => {
@@ -385,27 +394,40 @@ impl Follower {
         }
         self.replace(confirmed, clock::wall_ms() / 1000).await?;
 
+        self.apply_recalled(told).await
+    }
+
+    /// Applies the access rules that members have told to a server that has had no quorum since its start. It may have gone back, or
+    /// only be behind. Either way, it would serve callers by older rules. Always ends the present reading.
+    async fn recall_without_quorum(&mut self, recollection: Recollection) -> Result<Infallible, FollowError> {
+        // The replica may show nothing until there is a leader, so the saved entries stand in for it.
+        // Without them it serves nobody, and must not save a copy that has only the recalled rules.
+        if self.has_old_copy || !self.own.items.is_empty() {
+            self.content.entries = StoredConfig::default();
+            for StoredRecord { record, revision } in &self.own.items {
+                self.content.entries.update(&record.key(), Some((record.text.clone(), *revision)));
+            }
+            self.apply_recalled(&recollection.told).await?;
+        }
+        Err(FollowError::Resync)
+    }
+
+    async fn apply_recalled(&mut self, told: &[Told]) -> Result<(), FollowError> {
         let Some(memory) = self.recall(told) else { return Ok(()) };
         tracing::warn!(
-            "members know access rules that this server and the store have lost; applying those that restrict callers"
+            "members know newer access rules than this server; applying those that let no new caller in"
         );
         self.memory = Arc::new(memory);
         self.apply(Vec::new()).await
     }
 
-    /// Returns the memory with the versions in `told`; `None` if it would take none of them.
     fn recall(&self, told: &[Told]) -> Option<Memory> {
-        let store = self.store.embedded()?;
-        let stored = as_entries(&self.content.entries.shared());
-        let denies = |text: &str| {
-            Record::new(RecordKind::Intention, "rule".into(), Bytes::copy_from_slice(text.as_bytes()))
-                .denies()
-        };
-
-        let mut memory = Memory::clone(&self.memory);
-        memory
-            .recall(told, &stored, &|key, stamp, text| store.mac_of(key, stamp, text), denies)
-            .then_some(memory)
+        recall::recall(
+            self.store.embedded()?,
+            &self.memory,
+            told,
+            &as_entries(&self.content.entries.shared()),
+        )
     }
 
     /// Whether the new records among `changes` follow those that this sidecar has. They do not if the store went back, and has passed

@@ -71,8 +71,8 @@ fn follow_store(store: Store, first: SharedRecords) -> Following {
     ));
     let (_, recollections) = tokio::sync::mpsc::channel(1);
     let start = (Arc::clone(&state), saved(first, false));
-    let follower = Follower::new(store.clone(), reload, start, keep, is_read, recollections);
-    tokio::spawn(follower.run());
+    let follower = Follower::new(store.clone(), reload, start, keep, is_read);
+    tokio::spawn(follower.run(recollections));
     Following { store, state, updates, kept, read }
 }
 

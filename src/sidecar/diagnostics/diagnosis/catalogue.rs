@@ -470,8 +470,8 @@ catalogue! {
         StoreRolledBack = "store-rolled-back", Error, [Shared], Counted, "this server does not count as a voter of the store: ",
             "start the other voters, and it catches up by itself; if they are lost, stop the servers and run `outrigger raft recover` on \
              the one with the newest log";
-        /// The store has lost writes that it had confirmed, because [disks went back in time](store-recovery.md#a-disk-went-back-in-time).
-        /// It lasts until an operator has run one of the two commands that it names.
+        /// The store has lost writes that it had confirmed, because [disks went back in time](store-recovery.md#a-disk-went-back-in-time),
+        /// or a private access rule in a restore. It lasts until an operator has run one of the two commands that it names.
         StoreWritesLost = "store-writes-lost", Error, [Shared], Logged,
             "the store went back in time, and has lost writes that it had confirmed; keys of applications may be missing or older",
             AFTER_A_LOSS;

@@ -1,10 +1,11 @@
 //! How a server that has gone back together with the store *recalls* the access rules that it has forgotten.
 //!
 //! Such a server has no newer copy of its own, and the members that have one may not write it back. So the leader gives each version
-//! of an access rule a [`Mac`], with a key that only servers have. A member cannot invent a version, and may thus be believed about any.
+//! of an access rule a MAC, with a key that only servers have. A member cannot invent a version, and may thus be believed about any.
 //!
-//! A member can still leave a version out, or lack one that is private. So a server never recalls a rule that allows where the store
-//! has none, nor the end of a rule that denies. What it recalls it keeps like any member, and writes nothing into the store.
+//! A member can still leave a version out, or lack one that is private. So a server recalls nothing that lets a new caller in, and stops
+//! using a rule that allows if it learns only that the rule has changed. What it recalls it keeps like any member, and it writes nothing
+//! into the store.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -13,7 +14,9 @@ use serde::{Deserialize, Serialize};
 use super::{Kept, Memory};
 use crate::{
     key::Revision,
-    stamps::{Cause, Entries, Entry, KeyHash, Listing, MacOf, Record, Stamp, listed_stamp, review::Version},
+    stamps::{
+        Cause, Entries, Entry, KeyHash, Listing, MacOf, Macs, Record, Stamp, listed_stamp, review::Version,
+    },
 };
 
 /// The changes that a server knows already.
@@ -28,8 +31,43 @@ pub struct Known {
 pub struct Told {
     /// Its listing, with the MAC.
     pub listing: Listing,
-    /// Its key and text; `None` for a removal, of which a member knows only the listing.
+    /// Its key and text; `None` for a removal, and for a rule that the member may not read.
     pub entry: Option<(String, Arc<str>)>,
+}
+
+/// What a server needs to judge the versions that it is told.
+pub struct Judge<'a> {
+    /// Computes MACs.
+    pub mac_of: MacOf<'a>,
+    /// Whether a text is a rule that denies.
+    pub denies: &'a dyn Fn(&str) -> bool,
+    /// Whether the store has a rule that allows all that the rule with this text allows.
+    pub is_allowed_already: &'a dyn Fn(&str) -> bool,
+}
+
+impl Judge<'_> {
+    /// Whether `text` in place of `stored` lets a caller in that the store's rules keep out. `None` is no rule.
+    fn lets_in(&self, text: Option<&str>, stored: Option<&Entry>) -> bool {
+        match (text, stored) {
+            (Some(text), _) if (self.denies)(text) => false,
+            (_, Some(stored)) => (self.denies)(&stored.text),
+            (Some(text), None) => !(self.is_allowed_already)(text),
+            (None, None) => false,
+        }
+    }
+
+    /// Returns the version that `listing` and `text` prove for the entry `key`.
+    fn proved(&self, key: &str, listing: &Listing, text: Option<Arc<str>>) -> Option<Version> {
+        let shown = listing.macs?;
+        let genuine = Macs::of(self.mac_of, key, listing.stamp, text.as_deref().map(str::as_bytes))?;
+        if shown.text == genuine.text {
+            return Some(Version { stamp: listing.stamp, text, unstamped_at: None });
+        }
+
+        // Only the change is proved. That counts as a removal, which loses against the text if another member has it.
+        let removal = Version { stamp: listing.stamp.just_before(), text: None, unstamped_at: None };
+        (text.is_none() && shown.change == genuine.change).then_some(removal)
+    }
 }
 
 impl Memory {
@@ -42,15 +80,15 @@ impl Memory {
         }
     }
 
-    /// Returns the versions with a MAC that this sidecar has beyond `known`. `rules` returns those of its access rules that the asker
-    /// may read. It is not called if there is nothing to tell.
+    /// Returns the versions with a MAC that this sidecar has beyond `known`. `rules` returns its access rules, and is not
+    /// called if there is nothing to tell.
     pub fn tell(&self, known: &Known, rules: impl FnOnce() -> Entries) -> Vec<Told> {
         let mut journal = self.journal.clone();
         journal.0.extend(self.lost.0.clone());
 
         let mut unknown = journal.index();
         unknown.retain(|_, listing| {
-            listing.mac.is_some() && listing.stamp > known.floor && !known.stamps.contains(&listing.stamp)
+            listing.macs.is_some() && listing.stamp > known.floor && !known.stamps.contains(&listing.stamp)
         });
         if unknown.is_empty() {
             return Vec::new();
@@ -62,22 +100,13 @@ impl Memory {
                 told.push(Told { listing, entry: Some((key, entry.text)) });
             }
         }
-        let removals = unknown.into_values().filter(|listing| listing.removed);
-        told.extend(removals.map(|listing| Told { listing, entry: None }));
+        told.extend(unknown.into_values().map(|listing| Told { listing, entry: None }));
         told
     }
 
     /// Keeps those of the `told` versions that are genuine, newer than all that this sidecar knows, and let no new caller in. Returns
-    /// whether there was one. `stored` are the entries of the last reading, and `denies` tells whether a text is a rule that denies.
-    ///
-    /// A quorum must have confirmed that reading after the member has answered. Otherwise this sidecar might only be behind.
-    pub fn recall(
-        &mut self,
-        told: &[Told],
-        stored: &Entries,
-        mac_of: MacOf<'_>,
-        denies: impl Fn(&str) -> bool,
-    ) -> bool {
+    /// whether there was one. `stored` are the entries of the last reading.
+    pub fn recall(&mut self, told: &[Told], stored: &Entries, judge: &Judge<'_>) -> bool {
         let (journal, lost) = (self.journal.index(), self.lost.index());
         let floor = self.floor.max(self.journal.milestones().floor());
 
@@ -90,30 +119,33 @@ impl Memory {
                     None => continue,
                 },
             };
+            let Some(version) = judge.proved(&key, listing, text) else { continue };
 
             let hash = KeyHash::of(&key);
-            let kept_stamp = self.kept.get(&key).map(|kept| kept.version.stamp).unwrap_or_default();
+            let earlier = self.kept.get(&key);
+            let kept_stamp = earlier.map(|kept| kept.version.stamp).unwrap_or_default();
             let newest =
                 floor.max(kept_stamp).max(listed_stamp(&journal, hash)).max(listed_stamp(&lost, hash));
-            if listing.stamp <= newest {
-                continue;
-            }
-
-            let mac = mac_of(&key, listing.stamp, text.as_deref().map(str::as_bytes));
             let stored = stored.get(&key);
-            if mac.is_none() || mac != listing.mac || lets_in(text.as_deref(), stored, &denies) {
+            if version.stamp <= newest || judge.lets_in(version.text.as_deref(), stored) {
                 continue;
             }
 
+            // Without a quorum, `stored` is the saved copy, in which a kept entry hides that of the store.
+            let differs = earlier.is_some_and(|kept| kept.differs)
+                || version.text.as_ref() != stored.map(|entry| &entry.text);
+            let stored_revision = earlier.map_or(stored.map(|entry| entry.revision), |kept| kept.stored);
+            if version.stamp == listing.stamp {
+                self.note_lost(Listing { key: hash, removed: version.text.is_none(), ..*listing });
+            }
             let kept = Kept {
-                differs: text.as_ref() != stored.map(|entry| &entry.text),
-                version: Version { stamp: listing.stamp, text, unstamped_at: None },
+                version,
                 revision: Revision::default(),
-                stored: stored.map(|entry| entry.revision),
+                stored: stored_revision,
+                differs,
                 change_size: None,
             };
             self.kept.insert(key, kept);
-            self.note_lost(Listing { key: hash, removed: entry.is_none(), ..*listing });
             has_recalled = true;
         }
         has_recalled
@@ -129,15 +161,5 @@ impl Memory {
     /// Returns the key with this hash, if the store or this sidecar has such an entry.
     fn name_of(&self, hash: KeyHash, stored: &Entries) -> Option<String> {
         stored.keys().chain(self.kept.keys()).find(|key| KeyHash::of(key) == hash).cloned()
-    }
-}
-
-/// Whether `text` in place of `stored` adds a rule that allows, or ends one that denies. `None` is no rule.
-fn lets_in(text: Option<&str>, stored: Option<&Entry>, denies: impl Fn(&str) -> bool) -> bool {
-    match (text, stored) {
-        (Some(text), _) if denies(text) => false,
-        (_, Some(stored)) => denies(&stored.text),
-        (Some(_), None) => true,
-        (None, None) => false,
     }
 }

@@ -29,7 +29,7 @@ use outrigger_store_core::{
     key::{Key, Revision},
     outcome::Versioned,
     stamps::{
-        Cause, Entry, Journal, Record, STAMPS_PREFIX, Stamp,
+        Cause, Entry, Journal, KeyHash, Record, STAMPS_PREFIX, Stamp,
         review::{self, Choice, Report},
     },
 };
@@ -243,7 +243,22 @@ impl Situation {
         told.known_by = names(sources.map(|witness| &witness.node).collect());
         let outvoted = choices.iter().flat_map(|(key, choice)| self.outvoted(key, choice));
         told.differing = names(outvoted.map(|witness| &witness.node).collect());
+        told.missing_rules = self.missing_rules(choices);
         told
+    }
+
+    /// Counts the lost access rules that are private to a service of which no instance has kept them.
+    fn missing_rules(&self, choices: &[(Key, Choice)]) -> usize {
+        let reviewed = self.journal.milestones().reviewed;
+        let lost = self.testimony.witnesses.iter().flat_map(|witness| &witness.report.lost);
+        let rules =
+            lost.filter(|listing| listing.macs.is_some() && !listing.removed && listing.stamp > reviewed);
+        let mut missing: BTreeSet<KeyHash> = rules.map(|listing| listing.key).collect();
+
+        for (key, _) in choices.iter().filter(|(_, choice)| choice.version.text.is_some()) {
+            missing.remove(&KeyHash::of(key.as_str()));
+        }
+        missing.len()
     }
 
     fn sources<'a>(&'a self, choice: &'a Choice) -> impl Iterator<Item = &'a Witness> {

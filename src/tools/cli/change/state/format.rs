@@ -109,7 +109,7 @@ pub(super) fn revert(SharedRevert { to, change }: &SharedRevert) -> String {
         (None, None) => {
             format!("\nwould be reverted to revision {to}; current revision {}\n", change.revision)
         }
-        (Some(told), _) if change.items.is_empty() && told.given_up.is_empty() => {
+        (Some(told), _) if change.items.is_empty() && told.given_up.is_empty() && told.missing_rules == 0 => {
             format!("nothing to do: the members know of no change that the store lacks\n{}", witnesses(told))
         }
         (Some(told), Some(written)) => format!("\nwritten: revision {written}\n{}", witnesses(told)),
@@ -122,7 +122,7 @@ pub(super) fn revert(SharedRevert { to, change }: &SharedRevert) -> String {
 
 /// Says on whose word the state before a restore rests.
 fn witnesses(told: &BeforeRestore) -> String {
-    let BeforeRestore { known_by, differing, unanswered, changed_since, given_up } = told;
+    let BeforeRestore { known_by, differing, unanswered, changed_since, given_up, missing_rules } = told;
     let line = |(what, names): (&str, &Vec<String>)| {
         (!names.is_empty()).then(|| format!("{what}: {}\n", abridged(names)))
     };
@@ -133,7 +133,10 @@ fn witnesses(told: &BeforeRestore) -> String {
         ("changed since the restore, and left alone", changed_since),
         ("members give up their newer version of", given_up),
     ];
-    lines.into_iter().filter_map(line).collect()
+    let missing = (*missing_rules > 0).then(|| {
+        format!("lost access rules that no member has, and that you must write again: {missing_rules}\n")
+    });
+    lines.into_iter().filter_map(line).chain(missing).collect()
 }
 
 fn abridged(names: &[String]) -> String {
