@@ -45,9 +45,10 @@ pub use self::{
 };
 use self::{client_admission::SavedRules, store_to_workers::Follower};
 use outrigger_config::Config;
-use outrigger_process::{calls::MemberCalls, reload::ReloadHandle, state::Process};
+use outrigger_process::{calls::MemberCalls, records::StoredRecord, reload::ReloadHandle, state::Process};
 use outrigger_rt::Phase;
 use outrigger_store::{EmbeddedStore, Store};
+use outrigger_store_core::stamps::{Entries, Entry};
 use outrigger_telemetry::metrics::SharedMetrics;
 
 /// Reads the local copy of the shared configuration, or returns an empty one. Blocks.
@@ -138,4 +139,12 @@ pub fn start(
     );
     // Requests are served during the drain, so updates continue until then.
     process.spawn_until(Phase::Stopped, "shared configuration", follower.run(recollections));
+}
+
+/// Returns `records` in the form that the memory of lost changes compares.
+fn as_entries(records: &[StoredRecord]) -> Entries {
+    let entry = |StoredRecord { record, revision }: &StoredRecord| {
+        (record.key(), Entry { text: String::from_utf8_lossy(&record.text).into(), revision: *revision })
+    };
+    records.iter().map(entry).collect()
 }

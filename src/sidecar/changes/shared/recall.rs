@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::store_to_workers::as_entries;
+use super::as_entries;
 use outrigger_config::{Record, RecordKind};
 use outrigger_membership::Member;
 use outrigger_process::{

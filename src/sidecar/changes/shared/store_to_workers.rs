@@ -11,6 +11,7 @@ use futures_util::future::{select_all, try_join_all};
 use tokio::sync::{mpsc, watch};
 
 use super::{
+    as_entries,
     local_copy::Saved,
     loss_check::{self, Expectation},
     recall::{self, Recollection},
@@ -31,7 +32,7 @@ use outrigger_store_core::{
     key::Revision,
     outcome::Change,
     stamps::{
-        Entries, Entry, Journal, STAMPS_PREFIX,
+        Journal, STAMPS_PREFIX,
         memory::{Memory, Reading, recall::Told},
     },
 };
@@ -524,13 +525,6 @@ impl Follower {
         let saved = Saved { records: Arc::clone(&self.own), memory: Arc::clone(&self.memory), exists: true };
         self.persist_tx.send_replace(Some(saved));
     }
-}
-
-pub(super) fn as_entries(records: &[StoredRecord]) -> Entries {
-    let entry = |StoredRecord { record, revision }: &StoredRecord| {
-        (record.key(), Entry { text: String::from_utf8_lossy(&record.text).into(), revision: *revision })
-    };
-    records.iter().map(entry).collect()
 }
 
 /// The next changes of any of the watches.
