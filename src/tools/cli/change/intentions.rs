@@ -148,8 +148,7 @@ fn write(args: &RuleArgs, action: &str) -> Result<(), Failure> {
     };
     let remove = |name: &str, revision| {
         note(format!(
-            "note: this only removes the denial `{name}`; the other rules decide again what `{}` may do. To allow it everything, \
-             run the command again",
+            "note: this only removes the denial `{name}`; the other rules decide again what `{}` may do",
             args.source
         ));
         send("DELETE", name, revision, String::new())
@@ -211,6 +210,18 @@ fn has_replaced_allowance(args: &RuleArgs, name: &str, revision: u64) -> bool {
 fn may_have_limits(args: &RuleArgs, service: &Value) -> bool {
     // The rules for single callers or services limit a pattern.
     if args.source.contains('*') || service.as_str().is_none_or(|service| service.contains('*')) {
+        return true;
+    }
+
+    // Instances of release 0.6 do not report their limits, but this sidecar lists the shared rules.
+    let is_limited_allowance = |rule: &IntentionItem| {
+        rule.action.as_deref() == Some("allow")
+            && rule.source.as_ref() == Some(&args.source)
+            && *service == *rule.destination
+            && ["permissions", "role", "claims"].iter().any(|key| rule.settings.contains_key(*key))
+    };
+    let listed: IntentionList = args.admin.get(API_PATH).unwrap_or_default();
+    if listed.items.iter().any(is_limited_allowance) {
         return true;
     }
 
